@@ -49,6 +49,7 @@ class Keys:
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.wishes = self.root + "wishes/"
+        self.verified = self.root + "verified/"
         self.accepted_loss = self.root + "accepted-loss"
         self.losses = self.root + "losses/"
         self.events = self.root + "events/"

@@ -94,9 +94,9 @@ def test_a_guest_writes_on_while_a_drive_is_erased_and_filled_again(play, monkey
 
 
 def test_a_node_comes_back_if_another_fails_as_it_stops(play):
-    async def story(site, session, _):
+    async def story(site, session, _file):
         conversion, old = conversion_on(site.hosts[2], session), site.hosts[2].drives[0].node
-        (step,) = (await departure(conversion, session)).steps
+        *_, step = (await departure(conversion, session)).steps
         with pytest.raises(TerminalError, match=f"node {old} stays, because the drive of node"):
             await step.do()
         site.hosts[1].drives[0].kept_down = 0

@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+import trio
 
 from e2e.soak import slow
 from fakes.sheepctl_bench import CLUSTER
@@ -40,10 +41,12 @@ from sheepctl.setup import (
 from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_sources import HostSources
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.restore_source import Source
 from sheepctl.setup.token import Token
 from sheepfs.api import losses, nodes, session
 from sheepfs.api.analysis.loss_assessment import Assessment
+from sheepfs.api.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.core.metadata_export import Export
@@ -193,6 +196,13 @@ def test_exactly_the_guarded_commands_can_destroy(commands):
             used = reachable(getattr(module, parser.get_default("function")), set())
             assert (guard.get_consent in used) == (name in dict(GUARDED.keys())), name
             assert guard.get_consent in used or not used & DESTROYERS, name
+
+
+def test_the_guard_erases_no_node_without_a_proof():
+    erasure = guard.Erasure(Path("/dev/sdb"), "the files of node 3", node=3)
+    for steps in [], [Proof(None, [4], "test").step]:
+        with pytest.raises(AssertionError, match="without a proof"):
+            trio.run(guard.execute, argparse.Namespace(), guard.Plan(steps, [erasure]))
 
 
 class Site:
@@ -401,6 +411,47 @@ class TestOnOneHost:
     @pytest.fixture(autouse=True)
     def _joined(self, site):
         site.set_up_host()
+
+    @pytest.fixture
+    def unverified(self, site, monkeypatch):
+        """Some data has two copies, one of them on node 3. The other cannot be verified."""
+        site.set_map(groups=((1, 3), (4, 2, 1)))
+        verify = AsyncMock(side_effect=UnverifiedError("a block has rotted"))
+        monkeypatch.setattr(LastCopies, "verify", verify)
+        return verify
+
+    def test_a_reset_erases_nothing_unverified_unless_the_loss_is_accepted(self, site, unverified):
+        before = site.state()[0]
+        assert "a block has rotted" in site.type("host reset --yes").err
+        assert (site.state()[0], site.programs) == (before, [])
+        assert site.type("host reset --yes --accept-loss").code == 0
+
+    @pytest.mark.parametrize("line", ["drive remove 3 --yes", "node remove 3 --yes"])
+    def test_a_stopped_drive_is_not_given_up_unverified(self, site, unverified, line):
+        site.set_map(down=(3,), groups=((1,), (4, 2, 1)))
+        assert "systemctl start sheepfs-storaged@disk1" in site.type(line).err
+        assert KEYS.wish(3) not in site.sheepctl.server.keys
+
+    @pytest.mark.parametrize("has_failed", [True, False], ids=["failed", "pulled"])
+    def test_a_dead_drive_is_removed_without_any_reading(self, site, unverified, has_failed):
+        site.set_map(down=(3,), groups=((1,), (4, 2, 1)))
+        if has_failed:
+            site.sheepctl.put(KEYS.wish(3), NodeWish(3, failure="EIO", failure_of=3).encode())
+        else:
+            (host_plan.DISK / superblock.NAME).unlink()
+        assert "[1/1] remove node 3" in site.type("node remove 3 --dry-run").out
+        assert "] remove node 3" in site.type("drive remove 3 --dry-run").out.split("[1/")[1][:20]
+
+    def test_a_removed_nodes_drive_is_not_used_again_unverified(self, site, unverified):
+        site.store_node("disk2", 5)
+        site.sheepctl.put(KEYS.wish(5), NodeWish(5, removed=True).encode())
+        place = host_plan.DISK.with_name("disk2")
+        assert "a block has rotted" in site.type(f"drive add {place} --yes").err
+        assert host_plan.has_node(place)
+
+    def test_a_host_does_not_release_a_stopped_drive_unverified(self, site):
+        site.set_map(down=(3,), groups=((1, 2, 4),))
+        assert "verify the data" in site.type("leave --dry-run").out
 
     def test_a_reset_keeps_what_sheepfs_did_not_write(self, site):
         exports = f"var/lib/sheepfs-metadata/{CLUSTER}"

@@ -37,6 +37,7 @@ from sheepctl.setup import (
 from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.restart_turn import Turn, TurnRecord
 from sheepfs import mountinfo
+from sheepfs.api.last_copies import LastCopies, UnverifiedError
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.kv import Put, Transaction
@@ -402,6 +403,15 @@ def test_a_removed_nodes_drive_is_kept_if_data_was_lost_meanwhile(site, sheepctl
     site.reports.clear()
     sheepctl.good("drive encrypt 3 --yes")
     site.assert_converted()
+
+
+@pytest.mark.parametrize("passing", [0, 1, 2], ids=["running", "stopped", "removed"])
+def test_the_drive_is_kept_if_other_copies_cannot_be_verified(site, sheepctl, monkeypatch, passing):
+    outcomes = [*[None] * passing, UnverifiedError("a block has rotted")]
+    monkeypatch.setattr(LastCopies, "verify", AsyncMock(side_effect=outcomes))
+    assert "rotted. The drive is not erased" in sheepctl("drive encrypt 3 --yes").err
+    assert site.files == site.superblock_of(3)
+    assert site.running == (0 if passing == 2 else 3)
 
 
 def test_damage_that_shows_while_the_drive_is_filled_is_no_success(site, sheepctl):

@@ -62,6 +62,7 @@ AREA = Area(
         *NEW,
         DRY_RUN,
         YES,
+        ACCEPT_LOSS,
         module="drive_changes",
         has_json=False,
     ),

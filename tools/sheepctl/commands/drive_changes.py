@@ -25,9 +25,11 @@ from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasu
 from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.new_drive import before_mount, plan_drive
+from sheepctl.setup.new_drive import before_mount, plan_drive, prove_unneeded
+from sheepctl.setup.proof import ACCEPT_LOSS, Proof
 from sheepctl.setup.restored_host import continue_restore
 from sheepctl.setup.steps import Step, exclusively
+from sheepctl.setup.stopped_drive import proof_if_stopped
 from sheepfs.api.analysis.drives import FAILED
 from sheepfs.api.classes import set_node_class
 from sheepfs.api.nodes import POLL_S, NodeNotFoundError, empty, remove
@@ -128,9 +130,8 @@ async def _plan_addition(
         prepare.append(note)
     removed = await removed_nodes(session)
     plan = await plan_drive(drive, place, session.config.cluster, removed, encryption)
-    return replace(
-        plan, steps=[*before_mount(drive, plan, encryption), *prepare, *plan.steps, start]
-    )
+    first = [*prove_unneeded(plan, session, ACCEPT_LOSS), *before_mount(drive, plan, encryption)]
+    return replace(plan, steps=[*first, *prepare, *plan.steps, start])
 
 
 async def _admit(session: Session, arguments: Namespace, former: int | None) -> int:
@@ -240,6 +241,8 @@ async def plan_removal(
         return plan
     steps = [*plan.steps, host_disks.stop_daemon(place)]
     if _is_left_behind(place, old):
+        # After the node's removal, so that the rebuild of a failed drive does not wait for it.
+        steps.append(Proof(session, [old.id], "remove").step)
         steps.append(Step(f"delete the files in {place}", partial(erase, place)))
         files = plan_erasure(place)
         notes = [*plan.notes, f"Its files in {place} will be deleted.", *files.notes]
@@ -260,6 +263,8 @@ async def _plan_node(view: ClusterView, arguments: Namespace, node: int) -> Plan
         effect = "Its data moves to other drives first, which can take hours."
         failed = (other.node for other in view.drives.values() if other.state == FAILED)
         hints = [f"Node {n} has failed: did you mean that one?" for n in failed if n != node]
+    elif proof := await proof_if_stopped(view, [node], "remove"):
+        steps.insert(0, proof.step)
     if plan.refusals:
         needed = f"the drive of node {node} is still needed: {'; '.join(plan.refusals)}"
         return Plan(refusals=[". ".join([needed, *hints[:1]])])

@@ -3,6 +3,8 @@
 Always holds:
 - The drive is erased only after the cluster has removed its node, and only if no data is lost or
   out of reach at that moment.
+- Data that is left without redundancy is verified before the node stops. Whatever has lost its
+  redundancy since then is verified before the node is removed, and before its drive is erased.
 - A node is stopped or removed only if the cluster was found well after this command took the turn.
 - The turn is that of `sheepctl host restart`, so no other host restarts or converts meanwhile. It
   ends with the command, or TURN_S after the command was killed.
@@ -38,6 +40,7 @@ from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.known_cluster import removed_nodes
 from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import plan_encryption
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
@@ -122,6 +125,7 @@ class Conversion:
         self._old, self._encryption = old, encryption
         self._turn = Turn(session, old.host, f"node {old.id}", TURN_S, command="drive encrypt")
         self._has_turn = trio.Event()
+        self._proof = Proof(session, [old.id], "encrypt", "The drive is not erased")
         self.new_node: int | None = None
 
     async def plan(self) -> Plan:
@@ -177,6 +181,7 @@ class Conversion:
         steps = [host_disks.set_class(place, wish.device_class)] if wish.device_class else []
         if why_no_drain(view, node):
             plan = await plan_absence(view, node)
+            steps.append(self._proof.step)
             steps.append(Step(f"stop and remove node {node}", partial(self._drop, place)))
         else:
             plan = Plan(warnings=["Its data moves to other drives first, which can take hours."])
@@ -213,8 +218,12 @@ class Conversion:
         what = "its encryption is unfinished" if header else f"the data of node {self._old.id}"
         if host_plan.needs_format(device):
             what = "it has no file system any more, but may have other data"
-        plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header))
+        has_data = not (header or host_plan.needs_format(device))
+        node = self._old.id if has_data else 0
+        plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header), node=node)
         steps = [_on_host(*host_disks.stop_daemon(place))] if place else []
+        if has_data:
+            steps.append(self._proof.step)
         if not header:
             give_up = partial(drive_conversion.give_up_file_system, device, self._old)
             title = f"unmount {device}, and give it a LUKS header"
@@ -277,6 +286,7 @@ class Conversion:
 
     async def _remove(self) -> None:
         await self._wait_until_spare()
+        await self._proof()
         await remove(self._session, self._old.id)
 
     async def _drop(self, place: Path) -> None:

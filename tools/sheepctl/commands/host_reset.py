@@ -14,8 +14,8 @@ import re
 import shutil
 import socket
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -31,9 +31,10 @@ from sheepctl.setup.enrollment import is_init_begun
 from sheepctl.setup.guard import Erasure, Plan, guarded, has_flag
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.known_cluster import removed_nodes, with_current_members
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step, exclusively, run
 from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.session import Address, open_session
+from sheepfs.api.session import Address, Session, open_session
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.host_settings import read_file
 from sheepfs.net.transport import TCP
@@ -64,10 +65,14 @@ async def _plan(accept_loss: bool) -> Plan:
     # With neither nodes nor etcd, as after a purge, nothing shows that the exports are spare.
     exports = _exports() if accept_loss or stores or HostEtcd.is_ours() else []
     steps = list(_steps(places, stores, exports))
-    if plan.survival and stores and not accept_loss:
-        stop = partial(_stop_unless_needed, stores)
-        steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
     files = [plan_erasure(place) for place in stores]
+    nodes = [erasure.node for each in files for erasure in each.erases if erasure.node]
+    proof = Proof(_open_cluster, nodes, "reset") if nodes and not plan.last_copies else None
+    if plan.survival and stores and not accept_loss:
+        stop = partial(_stop_unless_needed, stores, proof)
+        steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
+    if proof:
+        steps.insert(0, proof.step)
     notes = [note for each in files for note in each.notes]
     notes += [f"{place} is not erased: its drive is not mounted." for place in absent]
     notes += [f"{path} is kept: other hosts may share it." for path in STATE if _is_shared(path)]
@@ -83,19 +88,31 @@ async def _plan(accept_loss: bool) -> Plan:
     )
 
 
-async def _plan_for_cluster(stores: list[Path]) -> Plan:
-    """Return what the cluster in this host's settings loses with these data directories."""
-    settings = read_file(SETTINGS_FILE).values
+def _own_etcd() -> str:
+    """Return where this host's cluster is; empty if it has none."""
     # Without the setting, this host's storage daemons use the default address.
     default = DEFAULT_ETCD if host_disks.has_drives() else ""
-    if not (etcd := settings.get("SHEEPFS_ETCD") or default):
+    return read_file(SETTINGS_FILE).values.get("SHEEPFS_ETCD") or default
+
+
+@asynccontextmanager
+async def _open_cluster() -> AsyncIterator[Session]:
+    """Connect to the cluster in this host's settings. Raises SheepError."""
+    settings = read_file(SETTINGS_FILE).values
+    if identity := settings.get("SHEEPFS_IDENTITY"):
+        TCP.use_identity(Path(identity))
+    where = Address(_own_etcd(), settings.get("SHEEPFS_CLUSTER") or DEFAULT_CLUSTER)
+    async with open_session(await with_current_members(where)) as session:
+        yield session
+
+
+async def _plan_for_cluster(stores: list[Path]) -> Plan:
+    """Return what the cluster in this host's settings loses with these data directories."""
+    if not _own_etcd():
         return _plan_alone([place for place in stores if not _is_released(place)])
     answer = None
     with suppress(SheepError), trio.move_on_after(ASK_CLUSTER_S):
-        if identity := settings.get("SHEEPFS_IDENTITY"):
-            TCP.use_identity(Path(identity))
-        where = Address(etcd, settings.get("SHEEPFS_CLUSTER") or DEFAULT_CLUSTER)
-        async with open_session(await with_current_members(where)) as session:
+        async with _open_cluster() as session:
             view = await ClusterView.read(session)
             answer = await _plan_with(view, stores), view.hosts
     plan, hosts = answer or (_plan_alone(stores), None)
@@ -191,7 +208,7 @@ def _exports() -> list[Path]:
     return [file for file in files if re.fullmatch(node_files.EXPORT, file.name)]
 
 
-async def _stop_unless_needed(stores: list[Path]) -> None:
+async def _stop_unless_needed(stores: list[Path], proof: Proof | None) -> None:
     """Hosts that are reset at once would each count on the others. So stop first, and then look."""
     units = [host_plan.unit_of(place) for place in stores if host_plan.is_running(place)]
     try:
@@ -201,6 +218,8 @@ async def _stop_unless_needed(stores: list[Path]) -> None:
             raise TerminalError(
                 f"nothing was erased: by now this host may have the only copy of {lost[0]}"
             )
+        if proof:
+            await proof()
     except BaseException:
         for unit in units:
             run("systemctl", "start", "--no-block", unit)

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from argparse import Namespace
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -44,11 +44,11 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
 from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import before_mount, plan_drive
+from sheepctl.setup.new_drive import before_mount, plan_drive, prove_unneeded
 from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
-from sheepfs.api.session import open_session
+from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.records import SecurityRecord
@@ -62,6 +62,7 @@ from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
 
 _EXPIRED = "this token has expired: `sheepctl cluster token` makes another"
+_KEEP_THE_DRIVE = "Keep this drive for a rescue, and join with another one"
 
 
 async def join(arguments: Namespace) -> int:
@@ -99,8 +100,9 @@ async def join(arguments: Namespace) -> int:
         planner = partial(_plan_join, plan, cluster, address, encryption)
         (approved,) = await approve(arguments, planner)
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
-        encrypting = before_mount(plan.disk or DISK, approved, encryption)
-        plan = dataclasses.replace(plan, before_mount=encrypting, before_daemon=approved.steps)
+        proof = prove_unneeded(approved, partial(_open_as_member, plan), _KEEP_THE_DRIVE)
+        first = [*proof, *before_mount(plan.disk or DISK, approved, encryption)]
+        plan = dataclasses.replace(plan, before_mount=first, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             get_identity = await _certificate(token, bearer, address)
@@ -252,9 +254,14 @@ async def _plan_storage(plan: HostPlan, cluster: KnownCluster, encryption: Encry
     return use
 
 
-async def _revoke_former(plan: HostPlan) -> None:
+def _open_as_member(plan: HostPlan) -> AbstractAsyncContextManager[Session]:
+    """Connect with this host's new certificate, which allows more than the token."""
     TCP.use_identity(IDENTITY)
-    async with open_session(plan) as session:
+    return open_session(plan)
+
+
+async def _revoke_former(plan: HostPlan) -> None:
+    async with _open_as_member(plan) as session:
         await revoke_host(session, host_name())
 
 

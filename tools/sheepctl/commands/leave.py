@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -33,8 +33,10 @@ from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_plan import IDENTITY, has_node, own_address
 from sheepctl.setup.known_cluster import removed_nodes, with_current_members
 from sheepctl.setup.node_files import RELEASED
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step
 from sheepfs.api.analysis.decommission import objections
+from sheepfs.api.analysis.drives import FAILED, HANGING
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding
 from sheepfs.api.nodes import empty, remove
@@ -134,9 +136,10 @@ async def _plan(session: Session, arguments: Namespace) -> Plan:
         )
     down = sorted(set(me.nodes).difference(view.up(me.nodes)))
     given_up = [node for node in down if holding(view.map, node).total]
+    removed = await removed_nodes(session)
     return replace(
         plan,
-        steps=list(_in_order(view, me, has_flag(arguments, "accept_loss"))),
+        steps=list(_in_order(view, me, removed, has_flag(arguments, "accept_loss"))),
         erases=_spare_etcd(),
         warnings=[f"Node {node} is down, so its copies are given up." for node in given_up],
         notes=[f"{me.name} will leave the cluster for good."],
@@ -151,11 +154,15 @@ def _this_one(hosts: Sequence[Host]) -> Host:
     return next(iter([*here, *named]), Host(host_name(), ""))
 
 
-def _in_order(view: ClusterView, me: Host, accept_loss: bool) -> Iterator[Step]:
+def _in_order(
+    view: ClusterView, me: Host, removed: Collection[int], accept_loss: bool
+) -> Iterator[Step]:
     session = view.session
     yield end_mounts()
     if me.nodes:
         yield Step("its data moves to other hosts", partial(empty, session, view.map, me.nodes))
+    if undrained := _undrained(view, me, removed):
+        yield Proof(session, undrained, "leave").step
     yield end_services()
     for node in me.nodes:
         forget = partial(remove, session, node, accept_loss=accept_loss)
@@ -166,6 +173,19 @@ def _in_order(view: ClusterView, me: Host, accept_loss: bool) -> Iterator[Step]:
         yield Step("etcd goes on without this host", partial(etcd.leave, others))
     yield Step("this host's certificate is revoked", partial(give_up_certificate, session))
     yield forget_cluster()
+
+
+def _undrained(view: ClusterView, me: Host, removed: Collection[int]) -> list[int]:
+    """Return the stopped and removed nodes whose drives `host reset` could erase after `leave`."""
+    failed = {node for node in me.nodes if view.drives[node].state in (FAILED, HANGING)}
+    candidates = {*me.nodes, *removed} - {*view.up(me.nodes), *failed}
+    nodes = []
+    for place in left_data() if candidates else ():
+        with suppress(UsageError):  # It has failed, or is another cluster's.
+            node = node_on(place, view.session.config.cluster)
+            if node is not None and node in candidates:
+                nodes.append(node)
+    return nodes
 
 
 def _release(session: Session, unused: Sequence[int] = ()) -> list[Step]:

@@ -12,6 +12,7 @@ from sheepctl.output import answer, or_dash, print_facts, print_json, print_tabl
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.guard import Plan, approve, execute, has_flag
 from sheepctl.setup.steps import Step
+from sheepctl.setup.stopped_drive import proof_if_stopped
 from sheepctl.watch import watch
 from sheepfs.api.analysis.drives import removal_command
 from sheepfs.api.classes import AUTO, set_node_class
@@ -218,6 +219,8 @@ async def _plan_removal(session: Session, arguments: Namespace) -> Plan:
     if arguments.drain:
         steps.insert(0, Step("move the data to other nodes", partial(empty, session, found, nodes)))
     view = await ClusterView.of_map(session, found)
+    if proof := await proof_if_stopped(view, nodes, "remove"):
+        steps.insert(0, proof.step)
     plan = replace(await view.plan_removal(nodes, drains=arguments.drain), steps=steps)
     if not found.cold or plan.refusals or plan.last_copies or has_flag(arguments, "accept_loss"):
         return plan

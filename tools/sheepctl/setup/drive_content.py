@@ -14,6 +14,7 @@ import os
 import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from sheepctl.setup import encrypted_drives, host_plan, node_files
@@ -142,14 +143,18 @@ def plan_erasure(drive: Path) -> Plan:
     """Return what `erase` would delete on a drive that has a node, and what it would keep."""
     path = Path(os.path.realpath(drive))
     what, size_bytes, kept = "the files of a node that cannot be read", 0, []
+    node = 0
     with suppress(SheepError), opened(drive) as directory:
         size_bytes = node_files.own_bytes(directory)
         top = directory.resolve()
         kept = [str(each.relative_to(top)) for each in node_files.other_entries(directory)]
         found = content_of(directory)
         what = f"the files of node {found.node}" if found and found.node else "an unused store"
+        # `leave` marks a drive only after a proof.
+        if found and not (directory / node_files.RELEASED).exists():
+            node = found.node or 0
     notes = [f"Other files in {path} are kept: {some_of(kept)}."] if kept else []
-    return Plan(erases=[erasure_on(path, what, size_bytes)], notes=notes)
+    return Plan(erases=[replace(erasure_on(path, what, size_bytes), node=node)], notes=notes)
 
 
 def erase(place: Path) -> None:

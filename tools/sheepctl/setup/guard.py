@@ -9,6 +9,8 @@ Always holds:
 - --yes answers the question. Only --accept-loss gives up what may be a last copy.
 - A question can stay open for hours. So the plan is made again after the answer, and is refused if
   it then destroys more.
+- A plan that erases a node's data runs only with a `Proof` among its steps, which reads the copies
+  that stay. --accept-loss leaves that step out.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.output import confirm, say
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step, perform
 from sheepfs.api.analysis.survival import Survival
 from sheepfs.api.text import printable
@@ -39,6 +42,7 @@ class Erasure:
         what: the content, such as "the files of node 4".
         model, serial: of the drive; empty if unknown.
         is_harmless: nothing of value is lost, as on a blank drive, so it needs no consent.
+        node: whose data it is; 0 if it is no node's, or is known to be unneeded.
     """
 
     path: Path
@@ -48,6 +52,7 @@ class Erasure:
     serial: str = ""
     is_format: bool = False
     is_harmless: bool = False
+    node: int = 0
 
     @property
     def label(self) -> str:
@@ -176,13 +181,26 @@ def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) 
 async def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -> None:
     """Run the steps of an approved plan, or list them in a dry run. Raises SheepError."""
     dry_run = has_flag(arguments, "dry_run")
+    steps = _with_proofs(plan, has_flag(arguments, "accept_loss"))
     with _for_people(arguments):
         try:
-            await perform(plan.steps, dry_run=dry_run, is_quiet=is_quiet)
+            await perform(steps, dry_run=dry_run, is_quiet=is_quiet)
         except (SheepError, OSError):
             if plan.undo and not dry_run:
                 _undo(plan.undo)
             raise
+
+
+def _with_proofs(plan: Plan, accepts_loss: bool) -> Sequence[Step]:
+    """Return the steps that are to run. Raises AssertionError if a command has omitted a proof."""
+    if accepts_loss:
+        return [step for step in plan.steps if not isinstance(step.do, Proof)]
+    proven = {node for step in plan.steps if isinstance(step.do, Proof) for node in step.do.nodes}
+    unproven = {erasure.node for erasure in plan.erases if erasure.node} - proven
+    # A plan with last copies gets here only in a dry run.
+    if unproven and not plan.last_copies:
+        raise AssertionError(f"the plan erases nodes {sorted(unproven)} without a proof")
+    return plan.steps
 
 
 def ask_first(arguments: Namespace, *warnings: str) -> None:

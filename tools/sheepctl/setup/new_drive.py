@@ -28,7 +28,9 @@ from sheepctl.setup import (
 from sheepctl.setup.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
 from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.guard import Erasure, Plan
+from sheepctl.setup.proof import OpenSession, Proof
 from sheepctl.setup.steps import Step
+from sheepfs.api.session import Session
 from sheepfs.api.text import some_of
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
@@ -114,15 +116,18 @@ def _plan_new_encrypted(drive: Path, node: int | None, encryption: Encryption) -
             " host that is in no cluster"
         )
     what = f"the old data of node {node}, which was removed" if node else "a plain file system"
-    return plan_encryption(drive, encryption, what)
+    return plan_encryption(drive, encryption, what, node=node or 0)
 
 
 def plan_encryption(
-    drive: Path, encryption: Encryption, what: str, *, is_harmless: bool = False
+    drive: Path, encryption: Encryption, what: str, *, is_harmless: bool = False, node: int = 0
 ) -> Plan:
-    """Return what encrypting a device erases, without steps. `what` is on it. Raises SheepError."""
+    """Return what encrypting a device erases, without steps. Raises SheepError.
+
+    `what`, `is_harmless` and `node` describe its content, as in `Erasure`.
+    """
     encrypted_drives.check_host()
-    erasure = replace(devices.formatting(drive), what=what, is_harmless=is_harmless)
+    erasure = replace(devices.formatting(drive), what=what, is_harmless=is_harmless, node=node)
     _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
     note = "It will be encrypted."
     if encrypted_drives.may_have_plain_data(host_plan.header_of(drive)):
@@ -133,6 +138,12 @@ def plan_encryption(
     refusals = _other_files(drive) if host_plan.is_formatted(drive) else []
     refusals += [f"no drive can be encrypted: {encryption.problem}"] if encryption.problem else []
     return Plan(erases=[erasure], notes=[note], refusals=refusals, asks_at_terminal=True)
+
+
+def prove_unneeded(plan: Plan, session: Session | OpenSession, advice: str) -> list[Step]:
+    """Return the step that must come first if a plan from `plan_drive` erases a removed node."""
+    nodes = [erasure.node for erasure in plan.erases if erasure.node]
+    return [Proof(session, nodes, "reuse", advice).step] if nodes else []
 
 
 def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
