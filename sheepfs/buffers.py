@@ -68,6 +68,18 @@ def take(size_bytes: int) -> memoryview | None:
     return memoryview(loan).cast("B")[MOST_BYTES - size_bytes :]
 
 
+def zeros(size_bytes: int) -> memoryview:
+    """Return zeros whose pages are mapped, as a reply to /dev/fuse needs. `bytes(n)` maps none."""
+    if size_bytes > MOST_BYTES:
+        return memoryview(bytearray(size_bytes))
+    return _zeros()[:size_bytes]
+
+
+@cache
+def _zeros() -> memoryview:
+    return memoryview(bytearray(MOST_BYTES)).toreadonly()
+
+
 def keep(data: Buffer) -> memoryview:
     """Return a handler's payload in memory that stays valid; copy it only if necessary."""
     if isinstance(data, memoryview) and isinstance(data.obj, _Loan):

@@ -341,7 +341,7 @@ def _load(node: Node, address: int, checksums: list[int], mode: int) -> Buffer |
     """Return blocks or a page with consecutive addresses; None if that needs the disk."""
     memory, span, blocks = node.words.cast("B"), node.words[layout.SPAN], len(checksums)
     if not address and checksums == [0]:
-        return bytes(BLOCK_SIZE)
+        return bytearray(BLOCK_SIZE)  # Unlike `bytes`, this maps its pages.
     if not address or not span or address % span + blocks > span:
         raise _DeclinedError
     file, at = address % TABLES // span * 2 + (address >= TABLES), address % BUSY_SIZE

@@ -347,9 +347,17 @@ static void pool_dealloc(Pool *pool) {
     free_object((PyObject *)pool);
 }
 
+#define SMALLEST_PAGE 4096
+
 static PyObject *allocate(PyObject *module, PyObject *size) {
     Py_ssize_t size_bytes = PyLong_AsSsize_t(size);
-    return PyErr_Occurred() ? NULL : PyByteArray_FromStringAndSize(NULL, size_bytes);
+    PyObject *buffer = PyErr_Occurred() ? NULL : PyByteArray_FromStringAndSize(NULL, size_bytes);
+    if (!buffer || !size_bytes) return buffer;
+    /* A write maps a page. The buffer need not begin at one, so its last byte may be in another. */
+    volatile char *bytes = PyByteArray_AsString(buffer);
+    for (Py_ssize_t at = 0; at < size_bytes; at += SMALLEST_PAGE) bytes[at] = 0;
+    bytes[size_bytes - 1] = 0;
+    return buffer;
 }
 
 static PyMethodDef queue_methods[] = {

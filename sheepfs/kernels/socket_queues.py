@@ -160,5 +160,5 @@ class Pool:
 
 
 def allocate(size_bytes: int, /) -> bytearray:
-    """Return a buffer whose content is undefined, which saves the kernel clearing it."""
+    """Return a buffer whose pages are all mapped. Its content is undefined, to save clearing it."""
     return bytearray(size_bytes)

@@ -21,7 +21,7 @@ from typing import Any
 import trio
 
 from sheepfs import poller
-from sheepfs.buffers import LARGE_BYTES
+from sheepfs.buffers import LARGE_BYTES, zeros
 from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
@@ -54,7 +54,6 @@ DIRECT_DEPTH = 3
 cache, because filling it costs ten times as much processor time as a direct read."""
 DIRECT_READS = 16
 """That holds for so many further large reads, since a program's depth varies."""
-_ZEROS = memoryview(bytes(OBJECT_SIZE))
 
 
 class MapReader:
@@ -155,7 +154,7 @@ class MapReader:
                 left.append(key)  # Only a node can tell that nobody has attached and filled it.
             else:
                 self._note_read(offset, length)
-                holes[key] = _ZEROS[:length]
+                holes[key] = zeros(length)
         if scattered:
             objects.read_many(scattered, answer)
         if sequential:
@@ -241,7 +240,7 @@ class MapReader:
             if holder is not None and holder.fenced:
                 done(errno.EIO, ())
             else:
-                done(0, (_ZEROS[:length],))
+                done(0, (zeros(length),))
         elif layer is None:
             self._read_after(partial(vdi_map.load, index), index, within, length, done, is_stream)
         else:
