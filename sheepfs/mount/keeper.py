@@ -8,6 +8,7 @@ Always holds:
   can take it over.
 - The kernel reuses the number of a mount that has ended. So a keeper answers only for a live mount;
   otherwise it exits, even if a server is still running.
+- One process serves the mount at a time, and its successor waits for no drive.
 - It gives the descriptors to processes of its own user and to root alone, and they trust it only if
   it is one of these. Other users of the host may take its address first, or flood it.
 - It is run as a script and imports nothing but the standard library, so it needs little memory, and
@@ -28,19 +29,31 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from queue import SimpleQueue
+from threading import Event, Thread
 from typing import NamedTuple
 
 ANSWER_S = 5.0
 FREE_S = 1.0
 """How long to wait for an address that others have taken or are flooding."""
 POLL_S = 1.0
-"""Poll interval while nobody serves the mount."""
+"""Poll interval while no event would tell that the mount or its server has ended."""
+END_S = 1.0
+"""A process that takes longer to end probably has a thread at a hung drive."""
+END_POLL_S = 0.002
 AGAIN_S = 1.0
 """Delay before restarting a server that has died."""
 _ASK, _END, _AGAIN, _PEEK = b"?", b".", b"+", b"j"
 MAX_COMMAND = 128 << 10
 """Bytes of a command line, as the kernel limits one argument."""
 _SYS_PIDFD_OPEN = 434
+_SYS_PREADV2 = 327
+"""The call with which the main thread reads a node's files. It does so only on x86-64."""
+_CLONE_FILES = 0x400
+_EXITED, _UNKILLABLE = "Z", "D"
+"""States of a thread in /proc."""
+_SERVING_BYTE = 0
+"""Of the journal. Releases up to 0.6 lock the whole file, and so this byte too."""
 _CREDENTIALS = struct.Struct("3i")
 """struct ucred: process, user, group."""
 _FLOCK = struct.Struct("hhqqi4x")
@@ -54,6 +67,11 @@ class Kept(NamedTuple):
     """/dev/fuse; not blocking."""
     journal: int
     """The file of a `sheepfs.journal.Journal`."""
+
+
+class _Lock(NamedTuple):
+    start: int
+    process: int
 
 
 def _address(connection: str) -> str:
@@ -169,13 +187,15 @@ def _bind(listener: socket.socket, connection: str) -> None:
 
 def server(journal: int) -> int:
     """Return the id of the process that serves the mount, this one excepted; 0: none does."""
-    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-    kind, _, _, _, process = _FLOCK.unpack(fcntl.fcntl(journal, fcntl.F_GETLK, asked))
-    return 0 if kind == fcntl.F_UNLCK else process
+    lock = _find_lock(journal, _SERVING_BYTE, 1)
+    return lock.process if lock and lock.process != os.getpid() else 0
 
 
 def become_server(journal: int, *, wait: bool) -> bool:
-    """Be the one process that serves the mount, until it ends or closes any file of the journal.
+    """Be the one process that serves the mount, until it ends. Never close a file of the journal.
+
+    No signal ends a thread that waits for a hung drive, and that thread keeps the locks of its
+    process. So there are two locks; docs/internals/holding.md explains them.
 
     Args:
         wait: until the current server exits.
@@ -183,11 +203,78 @@ def become_server(journal: int, *, wait: bool) -> bool:
     Returns:
         False: another one serves it.
     """
-    try:
-        fcntl.lockf(journal, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-    except BlockingIOError:
+    outcome: SimpleQueue[OSError | None] = SimpleQueue()
+    Thread(target=_hold_lock, args=(journal, wait, outcome), name="lock", daemon=True).start()
+    if isinstance(error := outcome.get(), BlockingIOError):
         return False
+    if error:
+        raise error
+    # Each server locks a byte behind those of all earlier ones, until its last thread has ended.
+    byte, patient_until = _SERVING_BYTE + 1, time.monotonic() + END_S
+    while former := _find_lock(journal, byte, 0):
+        if time.monotonic() > patient_until and _is_stuck(former.process):
+            byte = former.start + 1
+        else:
+            time.sleep(END_POLL_S)
+    fcntl.lockf(journal, fcntl.LOCK_EX, 1, byte)
     return True
+
+
+def _hold_lock(journal: int, wait: bool, outcome: SimpleQueue[OSError | None]) -> None:
+    """Lock the serving byte for this thread alone, which then sleeps until the process ends."""
+    # Python's signal handler writes to a descriptor, which this thread will not have.
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        _keep_only(journal)
+        fcntl.lockf(journal, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB), 1, _SERVING_BYTE)
+    except OSError as error:
+        outcome.put(error)
+        return
+    outcome.put(None)
+    Event().wait()
+
+
+def _keep_only(descriptor: int) -> None:
+    """Give this thread a table of descriptors of its own. A lock belongs to such a table."""
+    import ctypes  # Imported late: the keeper itself needs less memory.
+
+    # If a sandbox forbids the call, the lock lasts until the last thread of the process has ended.
+    if ctypes.CDLL(None).unshare(_CLONE_FILES) == 0:
+        for other in {*map(int, os.listdir("/proc/thread-self/fd"))} - {descriptor}:
+            with suppress(OSError):
+                os.close(other)
+
+
+def _find_lock(journal: int, start: int, length: int) -> _Lock | None:
+    """Return any lock in a range of the journal. A length of 0 means all from `start` on."""
+    asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
+    kind, _, start, _, process = _FLOCK.unpack(fcntl.fcntl(journal, fcntl.F_GETLK, asked))
+    return None if kind == fcntl.F_UNLCK else _Lock(start, process)
+
+
+def _is_stuck(process: int) -> bool:
+    """Return whether all that is left of an ending process waits for drives.
+
+    Its threads finish their system calls, but run no more code. The calls that must not overlap
+    with a successor, reads of the device and writes to the journal, are all the main thread's.
+    """
+    try:
+        states = {
+            int(thread): _read(f"/proc/{process}/task/{thread}/stat").rpartition(")")[2].split()[0]
+            for thread in os.listdir(f"/proc/{process}/task")
+        }
+        if not {*states.values()} <= {_EXITED, _UNKILLABLE}:
+            return False
+        if states[process] == _EXITED:
+            return True
+        return _read(f"/proc/{process}/syscall").startswith(f"{_SYS_PREADV2} ")
+    except OSError:
+        return False  # A thread has just ended, or the process is not visible from here.
+
+
+def _read(path: str) -> str:
+    with open(path, errors="replace") as file:
+        return file.read()
 
 
 def _peer(sock: socket.socket) -> tuple[int, int]:
@@ -232,8 +319,11 @@ class Keeper:
         self._listener = listener
         self._kept = kept
         self._again: list[str] = []
-        self._servers: set[int] = set()
-        """Descriptors (pidfd_open(2)) of processes that serve the mount, or will."""
+        self._servers: dict[int, int] = {}
+        """Descriptor (pidfd_open(2)) -> id of each process that serves the mount, or will."""
+        self._serving = process
+        """The one that had the journal's lock at the last look."""
+        self._unit = os.environ.get("SHEEPFS_UNIT")
         self._watch(process)
 
     def run(self) -> None:
@@ -245,13 +335,33 @@ class Keeper:
             poll = select.poll()
             for descriptor in (self._listener.fileno(), *self._servers):
                 poll.register(descriptor, select.POLLIN)
+            needs_look = not self._servers or self._again or self._unit
             # Not the device: it would wake this process for each request.
-            for descriptor, _ in poll.poll(None if self._servers else POLL_S * 1000):
+            for descriptor, _ in poll.poll(POLL_S * 1000 if needs_look else None):
                 if descriptor == self._listener.fileno():
                     self._answer()
                 else:
-                    self._servers.remove(descriptor)
-                    os.close(descriptor)
+                    self._forget(descriptor)
+            self._notice_stuck_server()
+
+    def _notice_stuck_server(self) -> None:
+        """Give up a server that has ended but for threads at a hung drive. No pidfd reports it."""
+        former, self._serving = self._serving, server(self._kept.journal)
+        watched = [descriptor for descriptor, each in self._servers.items() if each == former]
+        if former == self._serving or not watched:
+            return
+        has_ended = select.select(watched, [], [], END_S)[0]
+        for descriptor in watched:
+            self._forget(descriptor)
+        # systemd would not notice either, and so would start no successor.
+        has_successor = self._serving or self._servers or self._again
+        if self._unit and not (has_ended or has_successor):
+            with suppress(OSError):
+                subprocess.Popen(["systemctl", "--no-block", "try-restart", self._unit])
+
+    def _forget(self, descriptor: int) -> None:
+        del self._servers[descriptor]
+        os.close(descriptor)
 
     def _is_served(self) -> bool:
         # The process that asked may have left the mount to a child.
@@ -270,7 +380,7 @@ class Keeper:
 
     def _watch(self, process: int) -> None:
         with suppress(ProcessLookupError):
-            self._servers.add(_pidfd_open(process))
+            self._servers[_pidfd_open(process)] = process
 
     def _answer(self) -> None:
         if self._is_dead():

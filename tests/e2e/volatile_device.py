@@ -9,6 +9,7 @@ Source: linux/fuse.h, protocol 7.31.
 import errno
 import mmap
 import os
+import signal
 import stat
 import struct
 import subprocess
@@ -44,6 +45,14 @@ class VolatileDevice:
         finally:
             # The mount and the server now end with the loop device, however the test ends.
             subprocess.run(["umount", "--lazy", served], check=True)
+
+    def hang(self):
+        """Let every request wait, until `resume` or `cut`."""
+        self._server.send_signal(signal.SIGSTOP)
+
+    def resume(self):
+        """Answer again."""
+        self._server.send_signal(signal.SIGCONT)
 
     def cut(self):
         """Lose the cache, and fail every request from now on."""

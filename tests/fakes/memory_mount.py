@@ -11,6 +11,7 @@ MEMORY_NO_RESEND=1, the kernel cannot resend requests; with it, MEMORY_KEEP_NOTH
 MEMORY_DIE_AFTER (`read WRITE`) do what old_kernel.py says;
 MEMORY_SETTINGS, a file in place of /etc/default/sheepfs;
 MEMORY_STUCK=1, what is open can never be flushed at the end;
+MEMORY_DRIVE, a block device from which a thread reads directly, as from a node's drive;
 MEMORY_CONTROL, a socket on which it does what another host would do (`control`):
 
     snapshot NAME TAG | protect NAME | resize NAME SIZE | write NAME OFFSET TEXT
@@ -21,11 +22,13 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import mmap
 import os
 import pickle
 import signal
 import socket
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -129,6 +132,10 @@ def _keep(memory: MemoryCluster, file: Path) -> None:
     memory.renamed = partial(kept, memory.renamed)
 
 
+def _read_once(drive: str) -> None:
+    os.preadv(os.open(drive, os.O_RDONLY | os.O_DIRECT), [mmap.mmap(-1, BLOCK)], 0)
+
+
 class _OldCopyRequests(CopyRequests):
     def __init__(self, replies: Replies, *others) -> None:
         super().__init__(replies, *others)
@@ -155,6 +162,8 @@ async def connect(
         vars(requests)["CopyRequests"] = _OldCopyRequests
     if patience := os.environ.get("MEMORY_PATIENCE"):
         vars(tap)["INTERRUPT_GRACE_S"] = float(patience)
+    if drive := os.environ.get("MEMORY_DRIVE"):
+        threading.Thread(target=_read_once, args=(drive,), daemon=True).start()
     at_once = os.environ.get("MEMORY_AT_ONCE") == "1"
     async with (
         memory_namespace(memory, asynchronous=False) as other,
