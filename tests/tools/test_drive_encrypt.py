@@ -38,11 +38,12 @@ from sheepctl.setup.drive_sealing import Encryption
 from sheepctl.setup.restart_turn import Turn, TurnRecord
 from sheepfs import mountinfo
 from sheepfs.api.last_copies import LastCopies, UnverifiedError
-from sheepfs.api.session import Session
+from sheepfs.api.session import Address, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_identity import EtcdMember
 from storaged.store import superblock
@@ -491,6 +492,56 @@ def test_the_new_node_keeps_the_class_the_rack_and_the_daemons_settings(site, sh
     assert "--metrics :9700 --class hdd" in host_disks.settings_of(site.place).read_text()
     assert NodeWish.decode(sheepctl.server.keys[KEYS.wish(9)].value).device_class == "hdd"
     assert RackRecord.decode(sheepctl.server.keys[f"{KEYS.racks}9"].value).rack == "east"
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_the_new_node_keeps_the_default_port_or_says_that_it_does_not(site, sheepctl, is_taken):
+    site.link.with_name("sheepfs-storaged@disk2.service").touch()
+    if not is_taken:
+        (site.root / "sheepfs-storaged-disk2").write_text("STORAGED_OPTIONS=--listen :7001\n")
+    said = sheepctl.good("drive encrypt 3 --yes").err
+    assert host_disks.settings_of(site.place).exists() == ("another port" in said) == is_taken
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_an_unsaved_cluster_key_is_named_before_and_after(site, sheepctl, monkeypatch, is_saved):
+    key = ClusterKey(bytes(32))
+    keyring = drive_keys.Keyring(CLUSTER, key, {}, key.id if is_saved else "")
+    drive_encrypt.read_encryption.return_value = Encryption(True, keyring)
+    monkeypatch.setattr(drive_keys, "seal", lambda *_: None)
+    done = sheepctl.good("drive encrypt 3 --yes")
+    for said in done.out, done.err:
+        assert ("cluster key --saved FILE" in said) != is_saved
+
+
+@pytest.mark.parametrize(
+    ("is_degraded", "content", "is_sampled"),
+    [(True, b"", True), (False, b"", False), (True, PLAIN_DATA, False)],
+)
+def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
+    site, sheepctl, monkeypatch, is_degraded, content, is_sampled
+):
+    async def plan():
+        async with open_session(Address("etcd:1", "test")) as session:
+            is_urgent = await new_drive.lacks_copies(session)
+        return await new_drive.plan_drive(
+            site.device, site.place, CLUSTER, (), Encryption(True), is_urgent=is_urgent
+        )
+
+    site.set_state(3, NodeState.DOWN)
+    del site.nodes[3]
+    site.pools = {3 if is_degraded else 2: (1, 2)}
+    site.publish()
+    site.files, site.mounts, site.running = None, [], 0
+    site.device.write_bytes(content.ljust(4096, b"\0"))
+    monkeypatch.setattr(Path, "is_block_device", lambda path: path == site.device)
+    monkeypatch.setattr(encrypted_drives, "overwrite", overwrite := Mock())
+    planned = trio.run(plan)
+    (encrypt,) = new_drive.before_mount(site.device, planned, Encryption(True))
+    encrypt.do()
+    assert ("old plain data may remain" in planned.notes[0]) == is_sampled
+    assert (site.header.subsystem == encrypted_drives.SAMPLED) == is_sampled
+    assert overwrite.called != is_sampled
 
 
 def test_it_is_not_done_until_the_new_node_has_its_data(site, sheepctl, monkeypatch):

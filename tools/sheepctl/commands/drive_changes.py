@@ -25,7 +25,7 @@ from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasu
 from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
 from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.new_drive import before_mount, plan_drive, prove_unneeded
+from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
 from sheepctl.setup.proof import ACCEPT_LOSS, Proof
 from sheepctl.setup.restored_host import continue_restore
 from sheepctl.setup.steps import Step, exclusively
@@ -129,7 +129,8 @@ async def _plan_addition(
             )
         prepare.append(note)
     removed = await removed_nodes(session)
-    plan = await plan_drive(drive, place, session.config.cluster, removed, encryption)
+    cluster, is_urgent = session.config.cluster, await lacks_copies(session)
+    plan = await plan_drive(drive, place, cluster, removed, encryption, is_urgent=is_urgent)
     first = [*prove_unneeded(plan, session, ACCEPT_LOSS), *before_mount(drive, plan, encryption)]
     return replace(plan, steps=[*first, *prepare, *plan.steps, start])
 

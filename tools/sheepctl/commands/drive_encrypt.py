@@ -39,7 +39,7 @@ from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_sea
 from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.known_cluster import removed_nodes
 from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import plan_encryption
+from sheepctl.setup.new_drive import plan_encryption, unsaved_key_warning
 from sheepctl.setup.proof import Proof
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
@@ -92,6 +92,8 @@ async def drive_encrypt(arguments: Namespace) -> int:
             return answer(arguments, {"node": old.id, "new_node": None, **plan.content()})
         async with conversion.running():
             await execute(arguments, plan)
+    for warning in unsaved_key_warning(encryption):
+        say(warning)
     new = conversion.new_node
     done = f"The drive of node {old.id} is encrypted. It is now node {new}, and has its data."
     return answer(arguments, {"node": old.id, "new_node": new, **plan.content()}, done)
@@ -361,8 +363,12 @@ async def _stop(unit: str) -> None:
 
 def _start(device: Path, former_place: Path | None) -> None:
     """Do what `drive add` does. At its former place, the drive keeps its daemon's settings."""
+    settings = host_disks.settings_of(host_disks.place_for(device, former_place))
+    before = host_disks.listen_address(settings)
     steps = list(host_disks.disk_steps(device, preferred=former_place))
     carry_out(steps, dry_run=False, is_quiet=True)
+    if (address := host_disks.listen_address(settings)) != before:
+        say(f"the new node has another port, which the firewall must allow: {address}")
 
 
 async def _wish_of(session: Session, node: int) -> NodeWish:

@@ -44,7 +44,7 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
 from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import before_mount, plan_drive, prove_unneeded
+from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
 from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
@@ -97,7 +97,7 @@ async def join(arguments: Namespace) -> int:
         )  # fmt: skip
         await _protect_member(token, plan)
         encryption = await _encryption(token, plan)
-        planner = partial(_plan_join, plan, cluster, address, encryption)
+        planner = partial(_plan_join, token, plan, cluster, address, encryption)
         (approved,) = await approve(arguments, planner)
         node = node_on(plan.disk or DISK, cluster.id) if plan.keeps_data else None
         proof = prove_unneeded(approved, partial(_open_as_member, plan), _KEEP_THE_DRIVE)
@@ -228,9 +228,9 @@ def _check_drive(plan: HostPlan, cluster: KnownCluster) -> int | None:
 
 
 async def _plan_join(
-    plan: HostPlan, cluster: KnownCluster, address: str | None, encryption: Encryption
+    token: Token, plan: HostPlan, cluster: KnownCluster, address: str | None, encryption: Encryption
 ) -> Plan:
-    storage = await _plan_storage(plan, cluster, encryption)
+    storage = await _plan_storage(token, plan, cluster, encryption)
     former = HostEtcd(address, IDENTITY).at_former_address() if address else None
     if former is None or not former.has_data():
         return storage
@@ -241,12 +241,21 @@ async def _plan_join(
     return dataclasses.replace(storage, notes=[*storage.notes, note])
 
 
-async def _plan_storage(plan: HostPlan, cluster: KnownCluster, encryption: Encryption) -> Plan:
+async def _plan_storage(
+    token: Token, plan: HostPlan, cluster: KnownCluster, encryption: Encryption
+) -> Plan:
     """Return what the join does to its drive, with the steps before the daemon's start."""
     if not plan.keeps_data:
         return Plan()
     node = _check_drive(plan, cluster)
-    use = await plan_drive(plan.disk or DISK, DISK, cluster.id, cluster.removed, encryption)
+    is_urgent = False
+    if encryption.is_required:
+        async with open_session(token) as session:
+            is_urgent = await lacks_copies(session)
+    drive = plan.disk or DISK
+    use = await plan_drive(
+        drive, DISK, cluster.id, cluster.removed, encryption, is_urgent=is_urgent
+    )
     # The drive proves that this is the same host, and not another one with the same name.
     if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
         revoke = Step("revoke this host's former certificate", partial(_revoke_former, plan))

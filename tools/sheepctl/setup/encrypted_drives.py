@@ -5,6 +5,7 @@ Always holds:
   never mounted, so it can always be made anew. A finished header is never overwritten.
 - A drive has its key file, and the sealed copies if the cluster has a key, before it has data.
 - A header is finished only after each byte behind it was overwritten, or read and found blank.
+  The one exception, a drive that was only sampled, says so in its header for good.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ LABEL = "sheepfs"
 """Marks a header or a file system created here, so that a retry never reformats it."""
 UNFINISHED, UNWIPED = "unfinished", "unfinished, not overwritten"
 """A new header's subsystem. With the second, the drive may still have plain data."""
+SAMPLED = "only sampled for old data"
+"""The subsystem of a finished header, if the drive was neither checked nor overwritten."""
 UPKEEP_DROP_IN = Path("/etc/systemd/system/sheepfs-upkeep.service.d/encrypted-drives.conf")
 _UPKEEP_ACCESS = """\
 # Written by sheepctl. The upkeep seals the keys of encrypted drives in their headers.
@@ -123,6 +126,8 @@ def encrypt(
     keyring: Keyring | None,
     uuid: str = "",
     check_cancelled: Callable[[], None] = lambda: None,
+    *,
+    trusts_samples: bool = False,
 ) -> None:
     """Erase a drive, and give it an empty, encrypted file system. Raises SheepError.
 
@@ -131,6 +136,7 @@ def encrypt(
         keyring: None while the cluster is being made, and has no key yet.
         uuid: of the new header; empty for a random one.
         check_cancelled: is called often while the drive is overwritten, and may raise.
+        trusts_samples: a drive that looks blank is not read whole.
     """
     if former and not is_unfinished(former):
         raise TerminalError(f"{device} is encrypted already, and is left as it is")
@@ -140,7 +146,10 @@ def encrypt(
     uuid, key = uuid or str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
     luks.create(device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
     header = luks.read_header(device)
-    if overwrites:
+    is_sampled = (
+        overwrites and trusts_samples and devices.looks_blank(device, header.data_offset_bytes)
+    )
+    if overwrites and not is_sampled:
         overwrite(device, header.data_offset_bytes, check_cancelled)
         luks.relabel(device, LABEL, UNFINISHED)
     drive_keys.store(uuid, key)
@@ -149,7 +158,7 @@ def encrypt(
     with unlocked(device) as mapping:
         # -F, because what a new key decrypts is random, and may look like a partition table.
         run("mkfs.ext4", "-q", "-F", "-m", "0", "-L", LABEL, mapping)
-    luks.relabel(device, LABEL, "")
+    luks.relabel(device, LABEL, SAMPLED if is_sampled else "")
 
 
 def overwrite(

@@ -43,6 +43,7 @@ class Erasure:
         model, serial: of the drive; empty if unknown.
         is_harmless: nothing of value is lost, as on a blank drive, so it needs no consent.
         node: whose data it is; 0 if it is no node's, or is known to be unneeded.
+        is_only_sampled: the device is encrypted without a full check for old plain data.
     """
 
     path: Path
@@ -53,6 +54,7 @@ class Erasure:
     is_format: bool = False
     is_harmless: bool = False
     node: int = 0
+    is_only_sampled: bool = False
 
     @property
     def label(self) -> str:

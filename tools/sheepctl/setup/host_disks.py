@@ -51,7 +51,10 @@ def refuse_other_cluster(etcd: str, cluster: str) -> None:
 
 
 def disk_steps(disk: Path, device_class: str = "", preferred: Path | None = None) -> Iterator[Step]:
-    """Yield the steps that add a block device or an empty directory. Raises UsageError."""
+    """Yield the steps that add a block device or an empty directory. Raises UsageError.
+
+    `preferred` is the drive's former data directory, where its daemon keeps its port.
+    """
     place = place_for(disk, preferred)
     settings = settings_of(place)
     *use, start = host_plan.storage_steps(disk, place)
@@ -60,7 +63,8 @@ def disk_steps(disk: Path, device_class: str = "", preferred: Path | None = None
     yield from use
     # The first disk's daemon has the default port, unless one with another name came before it.
     has_others = _enabled() or set(settings_files()) - {settings}
-    if place != host_plan.DISK or (has_others and place.name not in _enabled()):
+    needs_port = place != host_plan.DISK or (has_others and place.name not in _enabled())
+    if needs_port and not (place == preferred and _is_default_port_free(place)):
         yield Step(
             f"its port in {settings}",
             lambda: _give_port(settings),
@@ -140,6 +144,11 @@ def settings_of(place: Path) -> Path:
     return SETTINGS / f"{_PREFIX}{place.name}"
 
 
+def listen_address(settings: Path) -> str:
+    """Return where a daemon listens by its own settings file; empty if that does not say."""
+    return _options(settings).get("--listen", "")
+
+
 def note_replacement(place: Path, old: int) -> Step:
     """Return the step that records which node a drive replaces.
 
@@ -211,6 +220,12 @@ def _enabled() -> set[str]:
     """Return the names of the data directories whose daemons start at boot."""
     links = ENABLED.glob("*.wants/sheepfs-storaged@*.service")
     return {link.stem.partition("@")[2] for link in links}
+
+
+def _is_default_port_free(place: Path) -> bool:
+    """Return whether all other daemons of this host have a port in their own settings."""
+    others = (place.with_name(name) for name in _enabled() - {place.name})
+    return all(listen_address(settings_of(other)) for other in others)
 
 
 def _give_port(settings: Path) -> None:

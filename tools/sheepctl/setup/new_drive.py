@@ -25,13 +25,15 @@ from sheepctl.setup import (
     host_plan,
     node_files,
 )
+from sheepctl.setup.conversion_check import groups_short_of_copies
 from sheepctl.setup.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
-from sheepctl.setup.drive_sealing import Encryption
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, Encryption
 from sheepctl.setup.guard import Erasure, Plan
 from sheepctl.setup.proof import OpenSession, Proof
 from sheepctl.setup.steps import Step
 from sheepfs.api.session import Session
 from sheepfs.api.text import some_of
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
 from sheepfs.units import format_size
@@ -41,6 +43,14 @@ SMALLEST_BYTES = 64 << 20
 """A node allocates at least this much in advance. Less is a slip, such as a boot partition."""
 _LUKS_HEADER_BYTES = 16 << 20
 _NO_ENCRYPTION = Encryption()
+_CHECKED_WHOLE = (
+    "All of it will be checked or overwritten with zeros, which can take hours. Then it will be"
+    " encrypted."
+)
+_ONLY_SAMPLED = (
+    "The cluster lacks copies, so the drive will be encrypted at once. Only samples of it were"
+    " read: if it was used before, old plain data may remain on it."
+)
 
 
 async def plan_drive(
@@ -49,6 +59,8 @@ async def plan_drive(
     cluster: str,
     removed: Collection[int] = (),
     encryption: Encryption = _NO_ENCRYPTION,
+    *,
+    is_urgent: bool = False,
 ) -> Plan:
     """Return what using a drive erases. Its steps belong between mounting and the daemon's start.
 
@@ -57,13 +69,17 @@ async def plan_drive(
         cluster: the id of the cluster that is to use it; empty if that does not exist yet.
         removed: the nodes that have left that cluster.
         encryption: that cluster's. The steps that encrypt the drive come from `before_mount`.
+        is_urgent: see `lacks_copies`.
 
     Raises:
         UsageError: the drive will not do.
     """
     node, undo = node_on(drive, cluster), _Attempt(drive, place).undo
     if (not node or node in removed) and _must_encrypt(drive, encryption):
-        return replace(_plan_new_encrypted(drive, node, encryption), undo=undo)
+        plan = _plan_new_encrypted(drive, node, encryption)
+        if is_urgent and _looks_blank(drive):
+            plan = _without_full_check(plan)
+        return replace(plan, undo=undo)
     if node in removed:
         return replace(
             plan_erasure(drive),
@@ -80,6 +96,28 @@ async def plan_drive(
     _check_size(erasure, SMALLEST_BYTES)
     # That a device is blank is judged from samples, so a person gets to check its name.
     return Plan(erases=[erasure], asks_at_terminal=True, undo=undo)
+
+
+async def lacks_copies(session: Session) -> bool:
+    """Return whether a rebuild may be waiting for a new drive. Raises SheepError."""
+    found = await session.cluster_map()
+    up = [node.id for node in found.nodes.values() if node.state is not NodeState.DOWN]
+    return groups_short_of_copies(found, up) > 0
+
+
+def _looks_blank(drive: Path) -> bool:
+    """Return whether a drive is yet to be checked for plain data, and samples show none."""
+    header = host_plan.header_of(drive)
+    start_bytes = header.data_offset_bytes if header else 0
+    return encrypted_drives.may_have_plain_data(header) and devices.looks_blank(drive, start_bytes)
+
+
+def _without_full_check(plan: Plan) -> Plan:
+    return replace(
+        plan,
+        erases=[replace(erasure, is_only_sampled=True) for erasure in plan.erases],
+        notes=[_ONLY_SAMPLED if note == _CHECKED_WHOLE else note for note in plan.notes],
+    )
 
 
 def _check_size(erasure: Erasure, least_bytes: int) -> None:
@@ -131,13 +169,19 @@ def plan_encryption(
     _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
     note = "It will be encrypted."
     if encrypted_drives.may_have_plain_data(host_plan.header_of(drive)):
-        note = (
-            "All of it will be checked or overwritten with zeros, which can take hours. Then it"
-            " will be encrypted."
-        )
+        note = _CHECKED_WHOLE
+    notes = [note, *unsaved_key_warning(encryption)]
     refusals = _other_files(drive) if host_plan.is_formatted(drive) else []
     refusals += [f"no drive can be encrypted: {encryption.problem}"] if encryption.problem else []
-    return Plan(erases=[erasure], notes=[note], refusals=refusals, asks_at_terminal=True)
+    return Plan(erases=[erasure], notes=notes, refusals=refusals, asks_at_terminal=True)
+
+
+def unsaved_key_warning(encryption: Encryption) -> list[str]:
+    """Return a sentence if the administrator has not confirmed a copy of the cluster key."""
+    keyring = encryption.keyring
+    if keyring is None or keyring.saved_id == keyring.current.id:
+        return []
+    return [f"No saved copy of the cluster key is confirmed. {CONFIRM_THE_KEY}"]
 
 
 def prove_unneeded(plan: Plan, session: Session | OpenSession, advice: str) -> list[Step]:
@@ -155,7 +199,8 @@ def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
         header = host_plan.header_of(drive)
         if not (header or host_plan.needs_format(drive) or host_plan.is_formatted(drive)):
             raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
-        encrypted_drives.encrypt(drive, header, encryption.keyring)
+        is_sampled = any(each.is_only_sampled for each in plan.erases)
+        encrypted_drives.encrypt(drive, header, encryption.keyring, trusts_samples=is_sampled)
 
     return [Step(f"encrypt {drive}", encrypt)]
 
