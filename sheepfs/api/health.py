@@ -39,6 +39,7 @@ from sheepfs.feedback import note
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.stall_records import read_stalls
 from sheepfs.metadata.store import parse_endpoints
+from sheepfs.metadata.work_records import read_work
 from sheepfs.recovery import admission, hold, sources
 
 if TYPE_CHECKING:
@@ -169,6 +170,9 @@ async def health_with(
         own_host=socket.gethostname(),
         stalls=await read_stalls(session.catalog.records),
         leased_nodes=await _leased_nodes(session, reports),
+        unfinished_work=[
+            work.record for work in await read_work(session.catalog.records) if not work.is_running
+        ],
     )
     health = judge(await _with_encryption(session, await _with_recovery(session, facts)))
     muted = []

@@ -46,6 +46,8 @@ class Keys:
         # Below a prefix that the mounts of existing clusters may write, and that nobody watches.
         self.activity = self.reserved + "activity/"
         self.stalls = self.reserved + "stalls/"
+        self.work = self.reserved + "work/"
+        self.running_work = self.reserved + "running/"
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.wishes = self.root + "wishes/"
@@ -107,7 +109,7 @@ class Keys:
 
     @property
     def restart_turn(self) -> str:
-        """Leased key of the host that restarts its programs. Hosts with only a mount do so too."""
+        """Key of the host that restarts its programs. Hosts with only a mount do so too."""
         return self.reserved + "restart"
 
     def node(self, node: int) -> str:

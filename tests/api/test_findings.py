@@ -43,6 +43,7 @@ from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.core.seen import HighestSeen
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 from sheepfs.metadata.loss_records import Loss, LossRecord
+from sheepfs.metadata.work_records import WorkRecord
 from sheepfs.recovery.admission import DivergedRecord
 from sheepfs.recovery.sources import NewerCopyRecord
 
@@ -100,6 +101,7 @@ CASES = {
     "move-stopped": facts(
         moves={"vm1.raw": VdiRecord(2, 0, 3, 3, 3, 3, is_moving=True, move_problem="no room")}
     ),
+    "work-unfinished": facts(unfinished_work=[WorkRecord("host2", failure="a cause")]),
     "disk-doubtful": facts(cluster(), doubts={"vm1.raw": "it may have been rolled back"}),
     "restore-unfinished": facts(cluster(restore=RESTORE)),
     "other-timeline": facts(ONE_DOWN, diverged=[DivergedRecord(3, "ab12", 9, "host3")]),

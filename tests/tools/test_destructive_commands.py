@@ -100,7 +100,7 @@ CHOOSE_A_VERSION = {"cluster": "check damage", "metadata": "import accept resume
 HARMLESS = {
     "": "quickstart status settings top events inspect rescue report units completion man",
     "cluster": "token key status history recovery copies groups hot-class security upgrade",
-    "host": "list ok-to-stop maintenance restart check-settings await-locks linger upkeep",
+    "host": "list ok-to-stop maintenance restart check-settings await-locks linger upkeep dismiss",
     "drive": "list open",
     "node": "list info ok-to-stop drain weight rack class flapping",
     "scrub": "status start pause resume set",

@@ -133,6 +133,7 @@ CODES: dict[str, Code] = {
     "clock-skew": Code(DEGRADED),
     "certificate-expires": Code(DEGRADED),
     "authority-expires": Code(DEGRADED),
+    "work-unfinished": Code(DEGRADED),
     "export-failed": Code(DEGRADED),
     "export-stale": Code(DEGRADED),
     "scrub-late": Code(DEGRADED),

@@ -26,6 +26,7 @@ from sheepfs.metadata.etcd_identity import EtcdMember
 if TYPE_CHECKING:
     from sheepfs.metadata.loss_records import Loss
     from sheepfs.metadata.stall_records import StallsRecord
+    from sheepfs.metadata.work_records import WorkRecord
     from sheepfs.recovery.admission import DivergedRecord
     from sheepfs.recovery.sources import NewerCopyRecord
 
@@ -65,6 +66,7 @@ class Facts:
         moves: the disks that have an unfinished move, by name.
         lost_movers: disk -> the program that held it only to move it, and has lost its lock.
         places: by node. Empty unless the cluster uses encryption.
+        unfinished_work: the procedures that have begun, and whose command no longer runs.
     """
 
     map: ClusterMap
@@ -93,6 +95,7 @@ class Facts:
     lost_movers: Mapping[str, str] = field(default_factory=dict)
     encryption: EncryptionRecord = field(default_factory=EncryptionRecord)
     places: Mapping[int, NodeRecord] = field(default_factory=dict)
+    unfinished_work: Sequence[WorkRecord] = ()
 
     @cached_property
     def elsewhere(self) -> Mapping[int, str]:

@@ -29,6 +29,7 @@ from sheepfs.api.checks import (
     quotas,
     resources,
     sentences,
+    work,
 )
 from sheepfs.api.checks.codes import ADVICE, CODES, WARNING
 from sheepfs.api.checks.facts import ColdSettings, Facts
@@ -77,6 +78,7 @@ CHECKS: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     quotas.check_schedules,
     resources.check_limits,
     resources.check_space,
+    work.check_work,
 )
 _RANKS = {code: rank for rank, code in enumerate(CODES)}
 

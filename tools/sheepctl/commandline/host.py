@@ -150,6 +150,22 @@ AREA = Area(
         has_json=False,
     ),
     Command(
+        "dismiss",
+        """
+        Drop the reminders of a host's unfinished commands.
+
+          sheepctl host dismiss host2
+
+        Health reports a restart, a change of drives or an upkeep that has failed or
+        was abandoned, until the same command succeeds. Use this only if that command
+        cannot run again, as on a host that was renamed. It repairs nothing, and lets
+        other hosts go on with their restarts.
+        """,
+        HOST,
+        YES,
+        module="host_dismiss",
+    ),
+    Command(
         "add-disk",
         """
         Add a drive of this host, like `sheepctl drive add`.

@@ -1,0 +1,35 @@
+"""`sheepctl host dismiss`: end the records of work that can no longer be finished."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from sheepctl.output import answer
+from sheepctl.setup.guard import ask_first
+from sheepctl.setup.unfinished import forget
+from sheepfs.api.hosts import all_hosts
+from sheepfs.api.session import Session, open_session
+from sheepfs.core.errors import TerminalError
+from sheepfs.core.quoting import excerpt
+from sheepfs.metadata.work_records import read_work
+
+
+async def host_dismiss(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        host = await _name_of(session, arguments.host)
+        found = [w for w in await read_work(session.catalog.records) if w.record.host == host]
+        if not found:
+            raise TerminalError(f"{excerpt(host)} has no unfinished work: see `sheepctl status`")
+        lines = [work.record.command_line for work in found if not work.is_running]
+        if not lines:
+            raise TerminalError(f"`{found[0].record.command_line}` still runs on {host}")
+        warnings = (f"`{line}` on {host} stays unfinished, and is forgotten." for line in lines)
+        ask_first(arguments, *warnings)
+        dismissed = [record.command_line for record in await forget(session, host=host)]
+    content = {"host": host, "dismissed": dismissed}
+    return answer(arguments, content, *(f"Dismissed `{line}`." for line in dismissed))
+
+
+async def _name_of(session: Session, given: str) -> str:
+    """Accept an address too. A name may be one that no host has any more."""
+    return next((host.name for host in await all_hosts(session) if host.address == given), given)
