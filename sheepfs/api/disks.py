@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from sheepfs.api.analysis.moves import describe_move
@@ -11,7 +12,7 @@ from sheepfs.api.session import Session
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.cold_records import ColdPolicy
-from sheepfs.core.errors import ProtocolError, UsageError
+from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.pools import ANY
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
@@ -174,14 +175,28 @@ def trashed_file(item: TrashRecord) -> str:
 
 
 async def trash_items(catalog: Catalog) -> list[tuple[TrashRecord, bool]]:
-    """Return each deleted item, and whether it is in use: if so, its retention has not begun."""
+    """Return each deleted item, and whether it is in use: if so, it does not expire."""
     in_use = [
         TrashRecord(record.id, name, "", record.family, record.changed, 0, record.encode().decode())
         for name, record in await catalog.vdis.deleted()
     ]
-    return [(item, True) for item in in_use] + [
-        (item, False) for item, _ in await catalog.trash.all()
-    ]
+    trashed = [item for item, _ in await catalog.trash.all()]
+    still_open = await catalog.open_files.among([item.id for item in trashed])
+    return [(item, True) for item in in_use] + [(item, item.id in still_open) for item in trashed]
+
+
+def lives_on(item: TrashRecord) -> bool:
+    """Return whether an item of `trash_items` is a disk that enters the trash once it is closed."""
+    return not item.until
+
+
+async def stays_in_trash(catalog: Catalog, item: int, keep_s: float) -> bool:
+    """Return whether an item that was to be freed at once is in the trash, because it is open."""
+    if keep_s <= 0:
+        # The deletion has succeeded, and must not be reported as failed.
+        with suppress(SheepError):
+            return await catalog.trash.find(item) is not None
+    return False
 
 
 def trash_facts(item: TrashRecord, in_use: bool) -> dict[str, Any]:
@@ -215,5 +230,5 @@ async def restore(
         VdiNotFoundError: it is gone for good.
     """
     await catalog.entries.make_way(name or item.name, os.getuid(), os.getgid())
-    bring_back = catalog.vdis.bring_back if in_use else catalog.trash.restore
+    bring_back = catalog.vdis.bring_back if in_use and lives_on(item) else catalog.trash.restore
     return await bring_back(item.id, name)

@@ -64,12 +64,26 @@ async def open_vdi(client: Client, item: Ref, *, writable: bool = False) -> Asyn
         cluster.catalog.snapshots.remember(found.record)
         async with cluster.opened(found.id) as volume:
             if not writable:
-                yield OpenVdi(volume, writable=False)
+                async with _kept(cluster, found.id):
+                    yield OpenVdi(volume, writable=False)
             elif isinstance(volume, Volume):
                 async with _held(cluster, volume) as opened:
                     yield opened
             else:
                 raise ReadOnlyError(f"{found.name} is a snapshot: it cannot be changed")
+
+
+@asynccontextmanager
+async def _kept(cluster: Cluster, item: int) -> AsyncIterator[None]:
+    """Keep a disk or snapshot from being freed while the block reads it."""
+    cluster.sharing.add_reader(item)
+    try:
+        await cluster.sharing.wait_announced(item)
+        yield
+    finally:
+        cluster.sharing.remove_reader(item)
+        with trio.CancelScope(shield=True):
+            await cluster.sharing.wait_announced(item)
 
 
 @asynccontextmanager

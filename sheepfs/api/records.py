@@ -147,6 +147,8 @@ class Deleted:
     kept_snapshots: tuple[str, ...] = ()
     """The names of its snapshots that stay, and keep its name taken."""
     deleted_snapshots: tuple[str, ...] = ()
+    in_use: bool = False
+    """It was to be freed at once, but went to the trash, because a program has it open."""
 
 
 @dataclass(frozen=True, slots=True)

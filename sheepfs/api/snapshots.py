@@ -424,9 +424,10 @@ async def delete(
             return await delete(client, snapshot, keep_s=keep_s)
         return None
     client.on_change()
-    change = audit_events.deleted(found.name, found.id, for_good=keep_s <= 0)
+    in_use = await disks.stays_in_trash(client.catalog, found.id, keep_s)
+    change = audit_events.deleted(found.name, found.id, for_good=keep_s <= 0 and not in_use)
     await audit.record(client, change)
-    return Deleted(found.name, found.id)
+    return Deleted(found.name, found.id, in_use=in_use)
 
 
 async def rename(client: Client, snapshot: Ref, tag: str) -> SnapshotInfo:

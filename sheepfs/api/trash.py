@@ -20,7 +20,7 @@ from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
 
 
 async def list_all(client: Client) -> list[TrashItem]:
-    """Return all that can be restored: first what is still in use, then by time."""
+    """Return all that can be restored: first the disks that were deleted in use, then by time."""
     return [
         TrashItem(**disks.trash_facts(item, in_use), record=item)
         for item, in_use in await disks.trash_items(client.catalog)
@@ -153,8 +153,10 @@ async def _undo_with_resync(client: Client, item: TrashItem, vdi: VdiInfo) -> in
 async def purge(client: Client, items: Sequence[int | str]) -> list[Deleted]:
     """Delete items for good; none if one is missing or still in use (UsageError)."""
     found = {each.id: each for each in [await get(client, item) for item in items]}
-    if used := [item.name for item in found.values() if item.in_use]:
+    if used := [item.name for item in found.values() if disks.lives_on(item.record)]:
         raise StillHeldError(f"{', '.join(used)}: in use; it moves to the trash once closed")
+    for each in found.values():
+        await client.catalog.trash.check_closed(each.record)
     for each in found.values():
         await client.catalog.trash.purge(each.id)
         await audit.record(client, audit_events.purged(each.name, each.id))
@@ -166,4 +168,7 @@ async def purge_all(client: Client) -> list[Deleted]:
     purged = await client.catalog.trash.purge_all()
     gone = [Deleted(disks.trashed_file(item), item.id) for item in purged]
     await audit.record(client, *(audit_events.purged(each.name, each.id) for each in gone))
+    for each in await list_all(client):
+        if each.in_use:
+            note(f"{printable(each.name)} ({each.id}) is in use, and stays until it is closed")
     return gone

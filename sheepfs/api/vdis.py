@@ -385,7 +385,7 @@ async def delete(
     """Put a disk into the trash. Returns None if there was nothing to delete.
 
     Args:
-        keep_s: how long it can be restored; 0: not at all.
+        keep_s: how long it can be restored; 0: not at all, unless a program reads it.
         with_snapshots: they go too, which frees the name; also those of a disk that is deleted
             already. What does not fit into the disk's transaction follows it, and a repeated call
             finishes that.
@@ -424,15 +424,23 @@ async def _delete(client: Client, vdi: Ref, keep_s: float, with_snapshots: bool)
         name, number = found.name, found.id
         before = await catalog.snapshots.of(number) if with_snapshots else []
         await delete_vdi(catalog, name, keep_s, vdi=number, with_snapshots=with_snapshots)
-    change = audit_events.deleted(name, number, for_good=keep_s <= 0, snapshots=len(before))
+    in_use = await disks.stays_in_trash(catalog, number, keep_s)
+    for_good = keep_s <= 0 and not in_use
+    change = audit_events.deleted(name, number, for_good=for_good, snapshots=len(before))
     await audit.record(catalog, change)
     left = await catalog.snapshots.of(number)
     if not with_snapshots:
-        return Deleted(name, number, kept_snapshots=tuple(each.file for each in left))
+        return Deleted(
+            name, number, kept_snapshots=tuple(each.file for each in left), in_use=in_use
+        )
     for each in left:
         with suppress(SnapshotNotFoundError):
             await catalog.snapshots.delete(name, each.tag, keep_s, item=each.record.id)
-    return Deleted(name, number, deleted_snapshots=tuple(each.file for each in before))
+    for each in before:
+        if await disks.stays_in_trash(catalog, each.record.id, keep_s):
+            note(f"{each.file} is in use, so it stays in the trash")
+    deleted = tuple(each.file for each in before)
+    return Deleted(name, number, deleted_snapshots=deleted, in_use=in_use)
 
 
 async def unlock(

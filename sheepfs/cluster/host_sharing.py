@@ -5,6 +5,8 @@ Always holds:
   mount's lease. It is put again when the lease was lost, and by the mount's next process.
 - Adding one touches the VDI's record. An attach, a rollback or a deletion depends on that record,
   so it sees every opener that was there before it.
+- A snapshot that is open here, or a disk that is only read, has such a record under a reader's
+  key. That forbids nothing but freeing it (`sheepfs.metadata.open_files`).
 - Without etcd, opening and locking go on after `ANNOUNCE_S` (I10); the record follows.
 """
 
@@ -34,11 +36,15 @@ from sheepfs.core.records import OpenerRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError
 from sheepfs.metadata.transactions import Draft
+from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
 
 ANNOUNCE_S = 5.0
+BRIEF_READER_S = 0.5
+"""A disk's reader is announced only after this time. Tools read the first bytes of disks all the
+time, and QEMU opens a disk for reading before it locks it."""
 RESTORE_S = 1.0
 HANDOVER_S = 30.0
 """How long a request waits for the holder, before the write asks again."""
@@ -56,6 +62,14 @@ class _Update:
     done: trio.Event = field(default_factory=trio.Event)
 
 
+@dataclass
+class _Readers:
+    """The files through which programs read one disk or snapshot."""
+
+    count: int = 0
+    is_announced: bool = False
+
+
 class HostSharing(Sharing):
     """`Sharing` for one mount of a cluster; `owner` names it."""
 
@@ -69,6 +83,7 @@ class HostSharing(Sharing):
         self._owner = owner
         self._nursery = nursery
         self._wanted: dict[int, OpenerRecord] = {}
+        self._readers: dict[int, _Readers] = {}
         self._updates: dict[int, _Update] = {}
         self._reservations = Reservations(catalog, volumes, owner, nursery, self._keep)
         self._attachments.on_lost = lambda vdi: self.on_lost(vdi)
@@ -118,6 +133,42 @@ class HostSharing(Sharing):
         if before != self._wanted.get(vdi):
             self._update(vdi)
 
+    def add_reader(self, item: int) -> None:
+        """See `Sharing`."""
+        readers = self._readers.setdefault(item, _Readers())
+        readers.count += 1
+        if isinstance(self._volumes.get(item), FrozenVolume):
+            self._announce_readers(item)
+        elif readers.count == 1:
+            self._nursery.start_soon(self._announce_unless_brief, item, readers)
+
+    async def _announce_unless_brief(self, item: int, readers: _Readers) -> None:
+        await trio.sleep(BRIEF_READER_S)
+        if readers.count:
+            self._announce_readers(item)
+
+    def _announce_readers(self, item: int) -> None:
+        before = self._record_for(item)
+        self._readers[item].is_announced = True
+        if before is None:
+            self._update(item)
+
+    def remove_reader(self, item: int) -> None:
+        """See `Sharing`."""
+        before = self._record_for(item)
+        self._readers[item].count -= 1
+        if not self._readers[item].count:
+            del self._readers[item]
+        if before != self._record_for(item):
+            self._update(item)
+
+    def _record_for(self, item: int) -> OpenerRecord | None:
+        """Return what etcd should say about this mount's use of a disk or snapshot."""
+        if item in self._wanted:
+            return self._wanted[item]
+        is_read = item in self._readers and self._readers[item].is_announced
+        return OpenerRecord(self._owner) if is_read else None
+
     async def wait_announced(self, vdi: int) -> None:
         """See `Sharing`."""
         if update := self._updates.get(vdi):
@@ -146,6 +197,9 @@ class HostSharing(Sharing):
 
     async def _withdraw_stale(self) -> None:
         keys = self._catalog.keys
+        # Or the previous process's keys would be missing until `BRIEF_READER_S` has passed.
+        for read in self._readers:
+            self._announce_readers(read)
         await self._attachments.resume_lease()
         for kv in (await self._catalog.store.list(keys.holders))[0]:
             vdi = kv.key.removeprefix(keys.holders).partition("/")[0]
@@ -153,9 +207,13 @@ class HostSharing(Sharing):
             if is_ours and OpenerRecord.decode(kv.value) != self._wanted.get(int(vdi)):
                 self._update(int(vdi))
                 await self.wait_announced(int(vdi))
+        for kv in (await self._catalog.store.list(keys.readers))[0]:
+            item = kv.key.removeprefix(keys.readers).partition("/")[0]
+            if item.isdecimal() and kv.key == keys.reader(int(item), self._owner):
+                self._update(int(item))
 
     def _announce_again(self) -> None:
-        for vdi in self._wanted:
+        for vdi in filter(self._record_for, {*self._wanted, *self._readers}):
             self._update(vdi)
 
     def _update(self, vdi: int) -> None:
@@ -170,7 +228,7 @@ class HostSharing(Sharing):
         while update.is_stale:
             update.is_stale = False
             try:
-                await self._store(vdi, self._wanted.get(vdi))
+                await self._store(vdi, self._record_for(vdi))
             except (LeaseGoneError, *NO_ANSWER) as error:
                 log.info("other hosts do not know yet how disk %d is open here: %s", vdi, error)
                 update.is_stale = True
@@ -180,24 +238,49 @@ class HostSharing(Sharing):
         self._updates.pop(vdi).done.set()
 
     async def _store(self, vdi: int, opener: OpenerRecord | None) -> None:
-        catalog = self._catalog
-        key = catalog.keys.opener(vdi, self._owner)
+        catalog, keys = self._catalog, self._catalog.keys
+        only_reads = opener is None or not (opener.writable or opener.denies_writers)
+        key, other_key = keys.opener(vdi, self._owner), keys.reader(vdi, self._owner)
+        if only_reads:
+            key, other_key = other_key, key
         lease = 0 if opener is None else (await self._attachments.lease()).lease
 
         async def decide(draft: Draft) -> None:
-            found = await draft.read(key)
+            # Depending on both keeps a request that was delayed from undoing a later one.
+            there = await draft.peek([key, other_key])
+            for each in (key, other_key):
+                draft.unchanged(each, there[each].mod_revision if each in there else 0)
+            found = there.get(key)
             if opener is None:
                 draft.delete(key)
-            elif found is None or (found.value, found.lease) != (opener.encode(), lease):
+            elif found and (found.value, found.lease) == (opener.encode(), lease):
+                return
+            else:
                 draft.put(key, opener, lease)
-                with suppress(VdiNotFoundError):
-                    name, record, revision = await catalog.vdis.find(vdi)
-                    draft.unchanged(catalog.keys.vdi(name), revision)
-                    draft.put(catalog.keys.vdi(name), record)
+                await self._touch(vdi, draft, only_reads=only_reads)
+            draft.delete(other_key)
 
         await catalog.records.commit(decide)
-        if opener is None and not self._volumes.holds(vdi):
+        if only_reads and not self._volumes.holds(vdi):
             await self._attachments.bury(vdi)
+
+    async def _touch(self, item: int, draft: Draft, *, only_reads: bool) -> None:
+        """Make a concurrent change that this opener forbids fail, so that it looks again."""
+        catalog, disk = self._catalog, item
+        if not only_reads:
+            with suppress(VdiNotFoundError):
+                name, record, revision = await catalog.vdis.find(item)
+                draft.unchanged(catalog.keys.vdi(name), revision)
+                draft.put(catalog.keys.vdi(name), record)
+                return
+        elif isinstance(volume := self._volumes.get(item), FrozenVolume):
+            # Looked up again, because it passes to another disk if its own is replaced.
+            catalog.snapshots.remember(volume.record)
+            snapshot = await catalog.snapshots.find(item)
+            disk = (snapshot or volume).record.vdi
+            if snapshot:
+                draft.unchanged(catalog.keys.snapshot(disk, snapshot.tag), snapshot.mod_revision)
+        await catalog.open_files.touch(item, disk, draft)
 
     # -- hand-over --------------------------------------------------------------------------
 

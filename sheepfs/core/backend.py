@@ -202,6 +202,12 @@ class Sharing:
     def announce(self, vdi: int, *, writable: bool, denies_writers: bool) -> None:
         """Tell other hosts whether a VDI is open for writing here, and locked against writers."""
 
+    def add_reader(self, item: int) -> None:
+        """Keep a VDI or snapshot from being freed, because a program has opened it for reading."""
+
+    def remove_reader(self, item: int) -> None:
+        """Undo one `add_reader`."""
+
     async def wait_announced(self, vdi: int) -> None:
         """Wait, for a few seconds at most, until they know."""
 

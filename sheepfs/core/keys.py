@@ -48,6 +48,7 @@ class Keys:
         self.stalls = self.reserved + "stalls/"
         self.work = self.reserved + "work/"
         self.running_work = self.reserved + "running/"
+        self.readers = self.reserved + "readers/"
         self.settings = self.root + "settings/"
         self.racks = self.settings + "racks/"
         self.wishes = self.root + "wishes/"
@@ -180,6 +181,13 @@ class Keys:
         Below `holders/`, which the mounts of existing clusters may write.
         """
         return f"{self.holders}{vdi}/{quote(owner, safe=':/', errors='surrogateescape')}"
+
+    def reader(self, item: int, owner: str = "") -> str:
+        """Like `opener`, for a mount whose programs only read a disk or snapshot.
+
+        Not below `holders/`, where any key keeps a disk from being deleted or rolled back.
+        """
+        return f"{self.readers}{item}/{quote(owner, safe=':/', errors='surrogateescape')}"
 
     def layer(self, layer: int) -> str:
         """Key of a layer's record."""

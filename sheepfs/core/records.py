@@ -426,7 +426,10 @@ class HolderRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class OpenerRecord(Record):
-    """`holders/<vdi id>/<owner>`, leased: programs of a mount use a VDI, held or not."""
+    """`holders/<vdi id>/<owner>`, leased: programs of a mount use a VDI, held or not.
+
+    With neither flag, its key is `reserved/readers/<id>/<owner>`, and the id may be a snapshot's.
+    """
 
     owner: str
     writable: bool = False

@@ -76,6 +76,7 @@ class Catalog:
         self.records.admit = self.quotas.admit
         self.layers = LayerRecords(self.records)
         self.trash = TrashRecords(self.records, self.names)
+        self.open_files = self.trash.open_files
         self.vdis = VdiRecords(self.records, self.names, self.claims, self.layers, self.trash)
         self.snapshots = SnapshotRecords(self.records, self.names, self.trash)
         self.copy_counts = CopyCounts(self.records)

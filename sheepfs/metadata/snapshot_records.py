@@ -292,7 +292,7 @@ class SnapshotRecords:
         """Put a snapshot into the trash. The last one of a deleted VDI sets its name free.
 
         Args:
-            keep_s: How long it can be restored; 0: not at all.
+            keep_s: How long it can be restored; 0: not at all, unless a program has it open.
             item: The expected id; 0: any.
 
         Raises:
@@ -324,7 +324,8 @@ class SnapshotRecords:
                 draft.delete(keys.vdi_name(record.vdi))
             else:
                 draft.put(keys.vdi_name(record.vdi), named or NameRecord(name))
-            self._trash.put(name, tag, record, keep_s, draft)
+            kept_s = await self._trash.retention(record.id, keep_s)
+            self._trash.put(name, tag, record, kept_s, draft)
             return record
 
         return await self._records.commit(decide)

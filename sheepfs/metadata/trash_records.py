@@ -2,6 +2,7 @@
 
 Always holds:
 - Whatever is in the trash is a root: none of its data goes before it is purged (I4).
+- Nothing that a program has open is purged, or deleted past the trash (open_files.py).
 - Purging requests a reclaim of the family in the same transaction.
 Source: docs/internals/snapshots.md, docs/internals/etcd.md.
 """
@@ -15,6 +16,7 @@ from contextlib import suppress
 from sheepfs.core.errors import (
     ProtocolError,
     SnapshotExistsError,
+    StillHeldError,
     UsageError,
     VdiExistsError,
     VdiNotFoundError,
@@ -38,6 +40,7 @@ from sheepfs.core.records import (
     VdiRecord,
 )
 from sheepfs.metadata.followed import Followed
+from sheepfs.metadata.open_files import OpenFiles
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.vdi_names import VdiNames
 
@@ -89,6 +92,7 @@ class TrashRecords:
         self._keys = records.keys
         self._names = names
         self._followed = Followed(records, self._keys.trash, _parse)
+        self.open_files = OpenFiles(records)
 
     async def vdis_named(self, name: str) -> list[int]:
         """Return the ids of the VDIs that had a name. Asking often reads only what has changed."""
@@ -107,6 +111,12 @@ class TrashRecords:
             return None
         kind = SnapshotRecord if found.tag else VdiRecord
         return found.name, found.tag, kind.decode(found.record.encode())
+
+    async def retention(self, item: int, keep_s: float) -> float:
+        """Return `keep_s` for `put`, but the usual time instead of 0 if the item is open."""
+        if keep_s <= 0 and await self.open_files.users_of(item):
+            return TRASH_KEEP_S
+        return keep_s
 
     def put(
         self,
@@ -302,6 +312,7 @@ class TrashRecords:
 
         Raises:
             VdiNotFoundError: it is not there (any more).
+            StillHeldError: a program has it open.
         """
         return await self._records.commit(lambda draft: self.remove(item, draft, revision))
 
@@ -311,15 +322,23 @@ class TrashRecords:
         if found is None or revision not in (None, found.mod_revision):
             raise VdiNotFoundError(f"there is nothing with id {item} in the trash")
         trashed = TrashRecord.decode(found.value)
+        await self.check_closed(trashed)
         draft.delete(found.key)
         draft.put(self._keys.reclaim_family(trashed.family))
         return trashed
 
+    async def check_closed(self, item: TrashRecord) -> None:
+        """Raise StillHeldError if a program has an item open."""
+        if users := await self.open_files.users_of(item.id):
+            name = snapshot_file(item.name, item.tag) if item.tag else item.name
+            raise StillHeldError(f"{name} is in use on {users[0]}: it stays until it is closed")
+
     async def purge_all(self) -> list[TrashRecord]:
-        """Purge all that is there now. Returns what was purged."""
+        """Purge all that is there now and not open. Returns what was purged."""
         purged = []
         for record, _ in await self.all():
-            with suppress(VdiNotFoundError):  # restored or purged by somebody else
+            # Somebody else may have restored or purged it.
+            with suppress(VdiNotFoundError, StillHeldError):
                 purged.append(await self.purge(record.id))
         return purged
 

@@ -392,7 +392,7 @@ class VdiRecords:
         """Put a VDI into the trash. Its snapshots stay, and keep its name while there are any.
 
         Args:
-            keep_s: How long it can be restored; 0: not at all, its space is freed now.
+            keep_s: How long it can be restored; 0: not at all, unless a program reads it.
             lives_on: A VDI in use only loses its name, like an unlinked open file, and moves to the
                 trash when it is released (`bury`).
             vdi: The expected id; 0: any.
@@ -531,7 +531,8 @@ class VdiRecords:
             draft.put(keys.vdi_name(record.id), NameRecord(kept_name))
         else:
             draft.delete(keys.vdi_name(record.id))
-        self._trash.put(name, "", record, keep_s, draft)
+        kept_s = await self._trash.retention(record.id, keep_s)
+        self._trash.put(name, "", record, kept_s, draft)
         return have_passed
 
     async def _remove_snapshots(
@@ -549,7 +550,8 @@ class VdiRecords:
             if count < SNAPSHOTS_AT_ONCE and size_bytes <= SNAPSHOT_BYTES_AT_ONCE:
                 draft.unchanged(kv.key, kv.mod_revision)
                 draft.delete(kv.key)
-                self._trash.put(name, tag, record, keep_s, draft)
+                kept_s = await self._trash.retention(record.id, keep_s)
+                self._trash.put(name, tag, record, kept_s, draft)
             else:
                 left.append(kv)
         return left

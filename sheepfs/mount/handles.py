@@ -222,7 +222,7 @@ class Handles:
             raise ReadOnlyError(f"{volume.attributes().name} is a snapshot")
         handle = self._new(vdi, volume, writable=writable)
         try:
-            if writable and not handle.node.attached:
+            if volume.read_only or (writable and not handle.node.attached):
                 await self.sharing.wait_announced(vdi)
         except BaseException:
             self.release(handle.fh)
@@ -261,6 +261,8 @@ class Handles:
         if writable:
             node.writable.add(fh)
             node.lockless.add(fh)
+        else:
+            self.sharing.add_reader(vdi)
         handle = self.by_fh[fh] = Handle(fh, node, writable=writable)
         return handle
 
@@ -325,6 +327,8 @@ class Handles:
         for on_removed in self.on_removed:
             on_removed(handle.fh)
         handle.may_change = False
+        if not handle.writable:
+            self.sharing.remove_reader(node.id)
         self._journal.change({FILES: {str(handle.fh): None}})
         node.handles -= 1
         if not node.handles:

@@ -302,3 +302,24 @@ def test_a_worker_that_vanishes_returns_and_sigquit_ends_all(site):
     site.cluster.mounts[site.path].signal(signal.SIGQUIT)
     site.wait_gone()
     assert site.mounted.holder("a") is None
+
+
+@in_soak
+@pytest.mark.parametrize("site", [1], indirect=True)
+def test_a_deleted_snapshot_stays_while_qemu_has_it_as_a_backing_file(site, tmp_path):
+    sheepctl, disk = site.cluster.sheepctl, site.disk("a")
+    run("qemu-io", "-f", "raw", "-c", "write -P 7 4M 4M", disk)
+    sheepctl("snapshot", "create", "a@night")
+    run("qemu-io", "-f", "raw", "-c", "write -P 8 4M 4M", disk)
+    base, overlay = site.path / "a@night.raw", tmp_path / "overlay.qcow2"
+    wait_for(base.exists, DEADLINE_S, "the snapshot's file")
+    run("qemu-img", "create", "-f", "qcow2", "-F", "raw", "-b", base, overlay)
+    vm = site.vm(overlay, "none", "-f", "qcow2")
+    assert "in use" in sheepctl("snapshot", "delete", "a@night", "--now").stdout
+    os.kill(site.process_of(1), signal.SIGKILL)
+    vm.do("read -q -P 7 4M 4k")
+    assert sheepctl("trash", "purge", "--all").stdout == "Nothing was purged\n"
+    assert "in use" in sheepctl("trash", "list").stdout
+    vm.do("read -q -P 7 6M 1M")
+    vm.end()
+    wait_for(lambda: "is gone" in sheepctl("trash", "purge", "--all").stdout, DEADLINE_S, "a purge")

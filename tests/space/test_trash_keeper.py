@@ -81,3 +81,27 @@ async def test_the_disk_of_a_killed_restore_expires_without_a_mount(autojump_clo
     assert await after(3) == (0, 1)
     ((item, _),) = await site.trash.all()
     assert round(item.until - item.deleted) == PARTIAL_KEEP_S
+
+
+async def test_an_item_expires_only_after_it_is_closed(autojump_clock) -> None:
+    site = catalog(FakeServer())
+    record = await site.vdis.create("vm1.raw", 1 << 30)
+    await put(site.store, KEYS.reader(record.id, "host"), b"{}")
+    await site.vdis.delete("vm1.raw", keep_s=20)
+    keeper = TrashKeeper(site)
+    await watch(keeper, 100)
+    assert len(await site.trash.all()) == 1
+    await site.store.commit(Transaction([], [Delete(KEYS.reader(record.id, "host"))]))
+    await watch(keeper, 40)
+    assert await site.trash.all() == []
+
+
+async def test_after_a_long_outage_mounts_have_time_to_say_what_is_open(autojump_clock) -> None:
+    site = catalog(FakeServer())
+    await site.vdis.create("vm1.raw", 1 << 30)
+    await site.vdis.delete("vm1.raw")
+    keeper = TrashKeeper(site)
+    await keeper.look()
+    await trio.sleep(2 * HOUR_S)
+    await watch(keeper, 60)
+    assert len(await site.trash.all()) == 1

@@ -20,7 +20,13 @@ from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import Access, VolumeWriter
 from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.holder_requests import delete_vdi
-from sheepfs.core.errors import HeldElsewhereError, NoSpaceError, SheepError, VdiNotFoundError
+from sheepfs.core.errors import (
+    HeldElsewhereError,
+    NoSpaceError,
+    SheepError,
+    StillHeldError,
+    VdiNotFoundError,
+)
 from sheepfs.core.names import PARTIAL
 from sheepfs.core.records import VdiRecord
 from sheepfs.feedback import note
@@ -175,7 +181,8 @@ async def put_aside(access: Access, name: str, vdi: int, *, keep: bool = True) -
         return False
     if keep and PARTIAL in found[2].attributes:
         return True
-    await catalog.trash.purge(vdi)
+    with suppress(StillHeldError):  # Somebody reads it. It expires once that has ended.
+        await catalog.trash.purge(vdi)
     return False
 
 

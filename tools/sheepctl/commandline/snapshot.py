@@ -81,7 +81,8 @@ AREA = Area(
 
         They stay in the trash for an hour: sheepctl trash restore brings them
         back. Disks, clones and other snapshots lose nothing. Protected snapshots
-        are refused.
+        are refused. A snapshot that a program has open stays in the trash until it
+        is closed, also with --now.
         """,
         snapshot(nargs="+"),
         flag("--now", "delete for good, not into the trash"),

@@ -50,7 +50,8 @@ AREA = Area(
           sheepctl trash purge 17 18
           sheepctl trash purge --all
 
-        Space that nothing else uses is freed shortly afterwards.
+        Space that nothing else uses is freed shortly afterwards. An item that a
+        program has open on any host stays.
         """,
         Argument(
             "id",

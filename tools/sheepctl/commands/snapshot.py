@@ -12,7 +12,7 @@ from sheepctl.commands.addressing import (
     wanted_attributes,
 )
 from sheepctl.commands.snapshot_facts import protection, show_snapshot, snapshot_facts
-from sheepctl.commands.vdi import deletion, vdi_rollback, vdi_snapshot
+from sheepctl.commands.vdi import deletion, in_use_fact, vdi_rollback, vdi_snapshot
 from sheepctl.output import (
     answer,
     print_json,
@@ -103,8 +103,8 @@ async def snapshot_delete(arguments: Namespace) -> int:
                     client, number, keep_s=keep_s, missing_ok=missing_ok
                 )
             if done:
-                deleted.append({"name": done.name, "id": done.id})
-                lines.append(deletion(done.name, done.id, keep_s))
+                deleted.append({"name": done.name, "id": done.id, **in_use_fact(done)})
+                lines.append(deletion(done.name, done.id, keep_s, in_use=done.in_use))
             else:
                 lines.append(f"There is no {text}: nothing to do")
     return answer(arguments, {"deleted": deleted, "kept_s": keep_s}, *lines)

@@ -58,6 +58,7 @@ async def trash_purge(arguments: Namespace) -> int:
         else:
             found = [await trash.resolve(client, text) for text in arguments.id]
             purged = await trash.purge(client, [item.id for item in found])
+        nothing = "Nothing was purged" if await trash.list_all(client) else "The trash is empty"
     gone = [{"id": item.id, "name": item.name} for item in purged]
     lines = [f"{item['name']} ({item['id']}) is gone; its space is being freed" for item in gone]
-    return answer(arguments, {"purged": gone}, *(lines or ["The trash is empty"]))
+    return answer(arguments, {"purged": gone}, *(lines or [nothing]))

@@ -236,7 +236,7 @@ async def vdi_delete(arguments: Namespace) -> int:
                 lines.append(f"There is no {text}: nothing to do")
                 continue
             names = {"snapshots": done.kept_snapshots, "deleted_snapshots": done.deleted_snapshots}
-            deleted.append({"name": done.name, "id": done.id, **names})
+            deleted.append({"name": done.name, "id": done.id, **names, **in_use_fact(done)})
             lines += _deletion_lines(done, keep_s)
     return answer(arguments, {"deleted": deleted, "kept_s": keep_s}, *lines)
 
@@ -256,8 +256,13 @@ async def _to_delete(client: Client, arguments: Namespace, text: str) -> Ref | N
         raise
 
 
+def in_use_fact(done: Deleted) -> dict[str, bool]:
+    """Return the JSON key that says that `--now` has not freed an item."""
+    return {"in_use": True} if done.in_use else {}
+
+
 def _deletion_lines(done: Deleted, keep_s: float) -> list[str]:
-    lines = [deletion(done.name, done.id, keep_s)]
+    lines = [deletion(done.name, done.id, keep_s, in_use=done.in_use)]
     if kept := len(done.kept_snapshots):
         lines.append(
             f"  {kept} snapshot{'s' * (kept > 1)} of it stay:"
@@ -268,8 +273,10 @@ def _deletion_lines(done: Deleted, keep_s: float) -> list[str]:
     return lines
 
 
-def deletion(name: str, number: int, keep_s: float) -> str:
+def deletion(name: str, number: int, keep_s: float, *, in_use: bool = False) -> str:
     """Return the message for a deleted VDI or snapshot, with how to restore it."""
+    if in_use:
+        return f"Deleted {name}; it is in use, so it stays in the trash with the id {number}"
     if keep_s:
         return f"Deleted {name}: sheepctl trash restore {number} brings it back"
     return f"Deleted {name}; its space is being freed"
