@@ -67,6 +67,14 @@ class LosableDisk:
             # It goes with the last mount of it.
             _run("losetup", "--detach", loop)
 
+    def hang(self) -> None:
+        """Let every request to the device wait, until `resume`."""
+        self._device.hang()
+
+    def resume(self) -> None:
+        """Have the device answer again."""
+        self._device.resume()
+
     def cut(self) -> None:
         """Cut the power: the cache is lost, and nothing reaches the disk from here on."""
         fd = os.open(self.path, os.O_RDONLY)

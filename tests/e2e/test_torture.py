@@ -85,6 +85,16 @@ def test_no_outage_gives_qemu_an_error(tmp_path):
 
 
 @in_soak
+def test_large_requests_outlast_kills_of_the_mount_beside_a_hung_local_drive(tmp_path):
+    faults = "--faults=kill_streaming_mount,hang_local_drive"
+    options = "--site=three", "--fill=0", "--moves=locks", "--light", f"--count={30 if SOAK else 4}"
+    with torture(tmp_path, "1", "0", faults, *options) as process:
+        output, progress = process.communicate()
+    assert process.returncode == 0, progress + output + evidence(tmp_path)
+    assert json.loads(output)["operations"].keys() >= {"large reads", "large writes"}
+
+
+@in_soak
 def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
     with torture(tmp_path, "1", "120", *ONE_VM, "--faults=kill_node") as process:
         wait_for_line(process, "kill_node")

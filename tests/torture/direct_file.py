@@ -80,9 +80,13 @@ class DirectFile:
 
     def write(self, sectors: range, number: int) -> None:
         """Fill the sectors with the data of write `number`."""
-        with mmap.mmap(-1, len(sectors) * SECTOR) as buffer:
-            buffer[:] = encode(sectors, number)
-            if os.pwrite(self._fd, buffer, sectors.start * SECTOR) != len(buffer):
+        self.write_bytes(sectors.start, encode(sectors, number))
+
+    def write_bytes(self, sector: int, data: bytes) -> None:
+        """Write whole sectors, from this one on."""
+        with mmap.mmap(-1, len(data)) as buffer:
+            buffer[:] = data
+            if os.pwrite(self._fd, buffer, sector * SECTOR) != len(buffer):
                 raise OSError(errno.EIO, "short write")
 
     def discard(self, sectors: range) -> None:

@@ -158,6 +158,42 @@ def kill_stalled_mount(trial: Trial) -> None:
 
 
 @_fault
+def kill_streaming_mount(trial: Trial) -> None:
+    """a mount's process is killed as bursts of large reads and writes begin"""
+    mount = _busy_mount(trial)
+    for _ in range(3):
+        with trial.streaming(mount) as commit:
+            trial.pause(trial.rng.uniform(0, 0.02))
+            _kill_and_start(trial, mount)
+            trial.expect_progress(commit, "after a kill of their mount")
+
+
+@_fault
+def hang_local_drive(trial: Trial) -> None:
+    """a drive hangs under large requests, and its host's mount is killed and replaced"""
+    mount = _busy_mount(trial)
+    node = trial.rng.choice([*trial.layout.host_of(mount).nodes] or trial.layout.nodes)
+    restarts = [_kill_and_start, _replace]
+    with trial.streaming(mount) as commit:
+        trial.wait(1)
+        trial.do(Testbed.hang_drive, node)
+        trial.wait(0.2, 2, 10)
+        for restart in trial.rng.sample(restarts, len(restarts)):
+            restart(trial, mount)
+            trial.expect_progress(commit, "after a restart of their mount beside a hung drive")
+        trial.do(Testbed.resume_drive, node)
+
+
+def _kill_and_start(trial: Trial, mount: str) -> None:
+    trial.do(Testbed.kill_running, mount)
+    trial.do(Testbed.start, mount)
+
+
+def _replace(trial: Trial, mount: str) -> None:
+    trial.do(Testbed.replace_mount, mount)
+
+
+@_fault
 def kill_etcd(trial: Trial) -> None:
     """all members of etcd are killed"""
     with _down(trial, Testbed.kill, *trial.layout.etcd):

@@ -239,6 +239,10 @@ class Testbed:
         for name in names:
             self._process(name).kill()
 
+    def kill_running(self, name: str) -> None:
+        """Kill a process in the middle of a system call, which `kill` would let it finish."""
+        self._process(name).kill()
+
     def replace_mount(self, name: str) -> None:
         """Have a new process take over a mount, as an upgrade does."""
         self._cluster.replace_mount(self._directory / name)
@@ -285,6 +289,19 @@ class Testbed:
     def break_drive(self, node: str) -> None:
         """Fail all requests to a node's drive from now on."""
         self._disks[node].cut()
+
+    def hang_drive(self, node: str) -> None:
+        """Let all requests to a node's drive wait. Its data is evicted, so that reads need it."""
+        disk = self._disks[node]
+        for segment in (disk.path / "data/segments").iterdir():
+            with segment.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        self._cleanup.callback(disk.resume)  # Otherwise a failed run could not end its processes.
+        disk.hang()
+
+    def resume_drive(self, node: str) -> None:
+        """Have a hung drive answer again."""
+        self._disks[node].resume()
 
     def swap_drive(self, node: str, former_id: int) -> None:
         """Start a new node on an empty drive and remove the former, as `drive replace` does."""

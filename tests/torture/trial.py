@@ -6,6 +6,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -21,6 +22,7 @@ from torture.packing import Packing
 from torture.progress import BulkDisk, fill
 from torture.qemu_guest import FORMATS, QemuGuest
 from torture.recorder import Recorder
+from torture.streams import Streams
 from torture.testbed import Remote, Testbed
 
 HEAL_S = 180.0
@@ -51,6 +53,7 @@ class Trial:
         self._directory = directory
         self._checks_lane = layout.is_site and os.environ.get("SHEEPFS_KERNELS") != "0"
         self._filling: BulkDisk | None = None
+        self._streams: Streams | None = None
         self.recorder = recorder
         self._packing: Packing | None = None
         self._light = False
@@ -99,6 +102,12 @@ class Trial:
         for image_format in FORMATS:
             mount, rng = self.rng.choice(self.mounts), Random(self.rng.random())
             self.guests.append(QemuGuest(mount, image_format, self.recorder, rng))
+
+    def streaming(self, mount: str) -> AbstractContextManager[Callable[[], None]]:
+        """Run large reads and writes on a mount during a block; see `Streams.running`."""
+        path = self._directory / mount
+        self._streams = self._streams or Streams(path, self.recorder, Random(self.rng.random()))
+        return self._streams.running(path)
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
@@ -223,6 +232,8 @@ class Trial:
         if self._filling:
             self._filling.verify(self.mounts[0])
             names.append(self._filling.name)
+        if self._streams:
+            names.append(self._streams.name)
         self.wait_healthy()
         for name in names:
             self.do(Testbed.sheepctl, "vdi", "check", name, "--deep")
