@@ -24,6 +24,8 @@ from sheepfs.core.quoting import excerpt
 BYTE_ORDER_MARK = "\ufeff"
 UNIT_VARIABLE = "SHEEPFS_UNIT"
 """Each of our units sets this variable to its own name."""
+TRIAL_VARIABLE = "SHEEPFS_TRIAL"
+"""`sheepctl host restart` sets this variable to an empty directory; see `trial_directory`."""
 LEAST_PREALLOCATE_MIB = 64
 """A quarter of it is a node's log, and half of the log must hold a whole object."""
 LEAST_INDEX_CACHE_MIB = 32

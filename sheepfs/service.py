@@ -22,6 +22,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import excerpt, message
 from sheepfs.host_settings import (
     CLUSTER_SETTINGS,
+    TRIAL_VARIABLE,
     UNIT_VARIABLE,
     correct_service,
     files_of_unit,
@@ -86,6 +87,14 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
 def own_unit() -> str:
     """Return the name of the sheepfs unit that has started this program; empty if none has."""
     return os.environ.get(UNIT_VARIABLE, "")
+
+
+def trial_directory() -> str:
+    """Return a scratch directory if this start is only a trial; otherwise an empty string.
+
+    In a trial, the program starts as far as it can beside its running predecessor, and exits.
+    """
+    return os.environ.get(TRIAL_VARIABLE, "")
 
 
 def apply_host_settings() -> None:

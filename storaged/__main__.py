@@ -39,6 +39,7 @@ from sheepfs.service import (
     notify,
     raise_open_files,
     run_program,
+    trial_directory,
 )
 from sheepfs.storage_network import address_in, check_network
 from sheepfs.tasks import plain_errors
@@ -222,7 +223,10 @@ def main() -> None:
         )  # fmt: skip
         become_io_flusher()
         drop_resource_capability()
-        poller.run(_main, Daemon(options), Standstill(args.data_dir))
+        if trial_directory():
+            poller.run(Daemon(options).try_start)
+        else:
+            poller.run(_main, Daemon(options), Standstill(args.data_dir))
     except UsageError as error:
         print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(2) from error

@@ -33,7 +33,7 @@ from sheepfs.metadata.older_programs import refuse_older_daemons
 from sheepfs.metadata.restored import refuse_lost_write
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.store import Store as MetadataStore
-from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.transactions import Records, patiently
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Listener, Network
@@ -172,6 +172,19 @@ class Daemon:
             pause_s = min(max(START_RETRY_S, 2 * pause_s * is_again), LONGEST_RESTART_S)
             with trio.move_on_after(pause_s):
                 await self._stop.wait()
+
+    async def try_start(self) -> None:
+        """Take those steps of a start that change nothing, beside the daemon that runs.
+
+        Raises SheepError: a real start would fail.
+        """
+        options, keys = self._options, Keys(self._options.cluster)
+        found = superblock_of(options.data_dir)
+        if found is None:
+            raise UsageError(f"{options.data_dir} has no node's data")
+        async with Etcd(options.etcd) as store:
+            store.trust(keys.fencing)
+            await patiently(partial(ensure_config, store, keys, options.pg_count, found.cluster))
 
     async def _report_failure(self, error: DiskError) -> None:
         """Tell the cluster not to wait for this node, which serves nothing any more."""

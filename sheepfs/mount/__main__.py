@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -25,7 +25,6 @@ from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
-from sheepfs.host_settings import CLUSTER_SETTINGS
 from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
@@ -51,10 +50,11 @@ from sheepfs.service import (
     keep_freed_memory,
     log_unless_io_flusher,
     notify,
+    own_unit,
     parse_mode,
     raise_open_files,
     run_program,
-    watch_settings,
+    trial_directory,
 )
 from sheepfs.tasks import first_error
 from sheepfs.units import parse_count, parse_duration
@@ -74,6 +74,7 @@ PROGRAM = (sys.executable, "-P", "-m", "sheepfs.mount.__main__")
 """Workers start in /. Without -P, Python would look for our code in a mount at /sheepfs."""
 CLOSING_S = 0.5
 AGAIN_S = 1.0
+TRIAL_WAIT_S = 30.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)
 
 DESCRIPTION = """\
@@ -100,7 +101,7 @@ good to know:
   open, SIGTERM only logs which ones; SIGQUIT unmounts anyway, as does -o sigterm=unmount.
   SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
   then programs wait. They also wait if this process is killed. While etcd is away, it goes on
-  serving until `sheepfs --replace` has reached etcd.
+  serving until `sheepfs --replace` has reached etcd. Under its systemd unit, it always does.
   df and findmnt show the mount as sheepfs of type fuse.glusterfs: libvirt moves running VMs
   only between mounts of a type that it knows. -o subtype=sheepfs gives it a type of its own.
   A mount by root is for all users. New disks have mode 0600: chown or chmod a disk to share it.
@@ -328,6 +329,8 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
         The exit status.
     """
     settings = parse(sys.argv[1:] if arguments is None else arguments)
+    if directory := trial_directory():
+        settings = _for_trial(settings, directory)
     how = (settings.log_format, settings.log_level)
     log_to_stderr(*how)
     raise_open_files()
@@ -344,6 +347,14 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
     except (SheepError, OSError) as error:
         print(f"sheepfs: {message(error)}", file=sys.stderr)
         return EXIT_USAGE if isinstance(error, UsageError) else EXIT_FAILED
+
+
+def _for_trial(settings: Settings, directory: str) -> Settings:
+    """Return settings that take nothing from the running mount, such as its port for metrics."""
+    return replace(
+        settings, mountpoint=directory, foreground=True, replace=False, wait_s=TRIAL_WAIT_S,
+        metrics=None, workers=0, log_file=None,
+    )  # fmt: skip
 
 
 def _find_place(settings: Settings) -> Place:
@@ -402,7 +413,7 @@ async def _mounted(
 ) -> None:
     wishes, connected, serving = Wishes(), trio.Event(), trio.Event()
     workers: Workers | None = None
-    handover = Handover(probe, watch_settings("MOUNT_OPTIONS", *CLUSTER_SETTINGS))
+    handover = Handover(probe, is_unit=bool(own_unit()))
 
     def is_ready() -> None:
         log.info("%s", kernels.describe())
@@ -432,7 +443,9 @@ async def _mounted(
                     await _start_metrics(
                         nursery, settings.metrics, namespace, place, journal, workers
                     )
-                if workers:
+                if trial_directory():
+                    nursery.start_soon(_list_and_stop, place, serving, wishes)
+                elif workers:
                     wishes.are_workers_in_use = workers.are_in_use
                     nursery.start_soon(_run_workers, workers, serving, ready, starting_workers)
                 elif place.is_worker:
@@ -473,6 +486,13 @@ async def _stop_when_unneeded(
 ) -> None:
     await serving.wait()  # Only then are the open files of the former process known.
     await wait_until_unneeded(place.path, settings.workers, wishes.is_in_use)
+    wishes.stop.set()
+
+
+async def _list_and_stop(place: Place, serving: trio.Event, wishes: Wishes) -> None:
+    """End a trial once the kernel has had an answer from it. Raises OSError."""
+    await serving.wait()
+    await trio.to_thread.run_sync(os.listdir, place.path, abandon_on_cancel=True)
     wishes.stop.set()
 
 
@@ -613,7 +633,6 @@ async def _watch_signals(
     with trio.open_signal_receiver(*_SIGNALS) as signals:
         async for number in signals:
             name = signal.Signals(number).name
-            # During a restart, systemd sends SIGTERM to a process that waits for its successor.
             stays = settings.sigterm == STAY or handover.is_pending
             if not connected.is_set():
                 starting.cancel()
@@ -622,6 +641,8 @@ async def _watch_signals(
                     wishes.are_workers_in_use
                 )
                 handover.ask()
+            elif number == signal.SIGTERM and handover.absorb_sigterm():
+                log.info("%s: %s stays mounted for the next process", name, place.path)
             elif wishes.stop.is_set() and place.is_worker:
                 # Both its front and systemd may signal it. The front ends it if flushing hangs.
                 log.info("%s: the worker is stopping already", name)

@@ -3,11 +3,10 @@
 The next process needs etcd to attach the VDIs again, and the running one does not (I10).
 
 Always holds:
-- While programs have files open, the process leaves only if etcd has just taken a change, or if the
-  next process has reached etcd and waits for the mount. That one may have other settings: a new
-  address of etcd, or a new certificate.
-- If the host's settings have changed, only that waiting process counts. The new settings may have a
-  mistake that keeps it from starting.
+- Under its unit, the process leaves only when the next one has reached the cluster and waits for
+  the mount (I21). An update or a mistake in the settings may keep that one from starting.
+- A process that was started by hand also leaves if no file is open, or if etcd has just taken a
+  change. Scripts send SIGUSR1, and start the next process only after this one has ended.
 - A postponed hand-over does not go ahead merely because etcd is back. By then there may be no next
   process.
 """
@@ -33,19 +32,33 @@ Probe = Callable[[], Awaitable[None]]
 
 
 class Handover:
-    """Requests to leave the mount (SIGUSR1), and whether they may go ahead."""
+    """Requests to leave the mount (SIGUSR1), and whether they may go ahead.
 
-    def __init__(self, probe: Probe, has_new_settings: Callable[[], bool] = lambda: False) -> None:
+    Args:
+        is_unit: systemd has started this process, and starts the next one by itself.
+    """
+
+    def __init__(self, probe: Probe, *, is_unit: bool = False) -> None:
         self.is_pending = False
         """A hand-over has been asked for."""
-        self._has_new_settings = has_new_settings
+        self._is_unit = is_unit
+        self._expects_sigterm = False
         self._probe = probe
         self._asked = trio.Event()
 
     def ask(self) -> None:
         """Ask for a hand-over; if one is postponed, etcd is tried again."""
         self.is_pending = True
+        self._expects_sigterm = self._is_unit
         self._asked.set()
+
+    def absorb_sigterm(self) -> bool:
+        """Return whether a SIGTERM is only a step of the restart, and so must not end the mount.
+
+        systemd sends one when its stop timeout is over, and then starts the next process.
+        """
+        is_expected, self._expects_sigterm = self._expects_sigterm, False
+        return is_expected
 
     async def wait(self, journal: int, is_in_use: Callable[[], bool]) -> None:
         """Return when a hand-over is wanted, and the next process could serve the open files.
@@ -54,6 +67,13 @@ class Handover:
             journal: the file on whose lock the next process waits (`keeper.become_server`).
         """
         await self._asked.wait()
+        if self._is_unit:
+            log.info(
+                "this process goes on serving until the next one has started",
+                extra=fields(event="handover-postponed"),
+            )
+            await _until_awaited(journal)
+            return
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_when_awaited, journal, nursery.cancel_scope)
             while is_in_use() and not await self._could_successor_start():
@@ -62,12 +82,6 @@ class Handover:
 
     async def _could_successor_start(self) -> bool:
         self._asked = trio.Event()
-        if self._has_new_settings():
-            log.info(
-                "the settings have changed, so this process goes on serving until the next one"
-                " has started with them", extra=fields(event="handover-postponed"),
-            )  # fmt: skip
-            return False
         try:
             await self._probe()
         except SheepError as error:
@@ -80,10 +94,14 @@ class Handover:
 
 
 async def _cancel_when_awaited(journal: int, scope: trio.CancelScope) -> None:
+    await _until_awaited(journal)
+    scope.cancel()
+
+
+async def _until_awaited(journal: int) -> None:
     # In a thread: the kernel takes milliseconds to list the locks.
     while not await trio.to_thread.run_sync(is_awaited, journal):  # noqa: ASYNC110
         await trio.sleep(POLL_S)
-    scope.cancel()
 
 
 def is_awaited(journal: int) -> bool:

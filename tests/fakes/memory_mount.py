@@ -9,7 +9,6 @@ MEMORY_STATE, a file that keeps the "cluster" from one process to the next; MEMO
 what (`create NAME`, or a line of the journal) the process is killed;
 MEMORY_NO_RESEND=1, the kernel cannot resend requests; with it, MEMORY_KEEP_NOTHING=1 and
 MEMORY_DIE_AFTER (`read WRITE`) do what old_kernel.py says;
-MEMORY_SETTINGS, a file in place of /etc/default/sheepfs;
 MEMORY_STUCK=1, what is open can never be flushed at the end;
 MEMORY_DRIVE, a block device from which a thread reads directly, as from a node's drive;
 MEMORY_CONTROL, a socket on which it does what another host would do (`control`):
@@ -39,7 +38,6 @@ import trio
 from fakes import old_kernel
 from fakes.memory_backend import BLOCK, MemoryCluster, MemoryNamespace, memory_namespace
 from fakes.waiting import DEADLINE_S
-from sheepfs import service
 from sheepfs.core.errors import UnreachableError
 from sheepfs.journal import Journal
 from sheepfs.mount import __main__ as program
@@ -193,6 +191,5 @@ if __name__ == "__main__":
         old_kernel.keep_nothing()
     if death := os.environ.get("MEMORY_DIE_AFTER", "").split():
         old_kernel.die_after(death[0], Op[death[1]])
-    service.SETTINGS_FILE = os.environ.get("MEMORY_SETTINGS", service.SETTINGS_FILE)
     vars(program)["PROGRAM"] = (sys.executable, __file__)
     sys.exit(main(connect=connect))

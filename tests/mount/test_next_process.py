@@ -112,18 +112,44 @@ def test_a_process_that_cannot_flush_leaves_the_mount_all_the_same(
     unmounted.ok("rm", "a.raw")
 
 
-def test_after_a_change_of_settings_it_serves_until_a_successor_has_started(unmounted, tmp_path):
-    """The steps of systemd's restart: SIGUSR1, SIGTERM after a timeout, and the next process."""
-    mount, settings = unmounted, tmp_path / "settings"
-    variables = {"MEMORY_STATE": str(mount.state_file), "MEMORY_SETTINGS": str(settings)}
+def begin_restart(mount):
+    """The first steps of systemd's restart: SIGUSR1, and SIGTERM after a timeout."""
+    mount.process.send_signal(signal.SIGUSR1)
+    wait_for(lambda: "goes on serving" in mount.log, TIMEOUT_S, "the mount to postpone")
+    mount.process.terminate()
+    wait_for(lambda: "stays mounted" in mount.log, TIMEOUT_S, "the mount to stay")
+
+
+def test_under_its_unit_even_an_unused_mount_waits_for_a_successor(unmounted):
+    unmounted.start(SHEEPFS_UNIT="sheepfs-mount@mnt.service")
+    begin_restart(unmounted)
+    unmounted.ok("touch", "a.raw")
+    assert unmounted.stop() == 0
+    assert not mounted(unmounted.path)
+
+
+def test_a_trial_mounts_elsewhere_and_leaves_the_running_mount_alone(mount, tmp_path):
+    (directory := tmp_path / "trial").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        options = ["-f", "--replace", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}"]
+        done = subprocess.run(
+            [sys.executable, PROGRAM, *options, mount.path],
+            env=environment(SHEEPFS_TRIAL=str(directory)),
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
+    assert (done.returncode, f"is mounted at {directory}" in done.stderr) == (0, True), done.stderr
+    assert not mounted(directory)
+    assert mount.process.poll() is None
+
+
+def test_under_its_unit_it_serves_until_a_successor_has_started(unmounted):
+    mount, variables = unmounted, {"MEMORY_STATE": str(unmounted.state_file)}
     mount.start("-o", "sigterm=unmount", SHEEPFS_UNIT="sheepfs-mount@mnt.service", **variables)
     former, writer = mount.process, mount.spawn(WRITER)
     ask(writer, 0.01)
-    settings.write_text("MOUNT_OPTIONS=--cahce writethrough\n")
-    former.send_signal(signal.SIGUSR1)
-    wait_for(lambda: "settings have changed" in mount.log, TIMEOUT_S, "the mount to postpone")
-    former.terminate()
-    wait_for(lambda: "stays mounted" in mount.log, TIMEOUT_S, "the mount to stay")
+    begin_restart(mount)
     before = ask(writer, 0.01)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         go_on(mount, "--replace", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")

@@ -11,9 +11,10 @@ import trio
 from e2e.soak import always_or_in_soak, in_soak, slow
 from sheepctl.commands import host_restart
 from sheepctl.commands.host_restart import HostRestart
-from sheepctl.setup import restart_check, running_programs
+from sheepctl.setup import restart_check, running_programs, trial_start
 from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.running_programs import Program
+from sheepfs.api.health import get_health
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.core.errors import TerminalError
 from sim.machine import HOST
@@ -29,6 +30,8 @@ class Hosts:
     Attributes:
         broken: the units that do not work after a restart, though systemd sees them start.
         ending: the units that exit with 0 after a restart, so that systemd leaves them stopped.
+        unstartable: the units whose trial start fails.
+        enabled_units: those that start at boot.
         outcomes: host -> what its last command said.
     """
 
@@ -37,6 +40,7 @@ class Hosts:
         self._pids = count(OLD_PID + 1)
         self.restarts, self.broken, self.outcomes = {}, set(), {}
         self.ending, self.installs = set(), False
+        self.unstartable, self.enabled_units = set(), []
 
     def programs(self, patterns):
         found = []
@@ -49,6 +53,18 @@ class Hosts:
             if any(fnmatch(unit, pattern) for pattern in patterns):
                 found.append(Program(unit, pid))
         return found
+
+    def enabled(self, patterns):
+        return [u for u in self.enabled_units if any(fnmatch(u, each) for each in patterns)]
+
+    async def try_unit(self, unit):
+        if unit in self.unstartable:
+            raise TerminalError(f"{unit} does not start")
+
+    async def unfinished(self):
+        async with self._admin.session() as session:
+            findings = (await get_health(session)).findings
+        return sorted(each.text for each in findings if each.code == "work-unfinished")
 
     def is_outdated(self, program):
         return program.pid == OLD_PID
@@ -89,8 +105,9 @@ def play(monkeypatch):
     def play(story, copies=3):
         async def with_hosts(site, admin, file):
             hosts = Hosts(site, admin)
-            for name in ("programs", "is_outdated", "is_installing", "restart"):
+            for name in ("programs", "is_outdated", "is_installing", "restart", "enabled"):
                 monkeypatch.setattr(running_programs, name, getattr(hosts, name))
+            monkeypatch.setattr(trial_start, "try_unit", hosts.try_unit)
             await story(site, admin, hosts)
             await file.write(0, DATA, dsync=True)
 
@@ -127,6 +144,7 @@ def test_a_broken_update_stays_on_one_host_until_it_is_mended(play, unit):
         assert hosts.said(f"the restart on {first} has failed") == 2, hosts.outcomes
         await hosts.run(first, timeout_s=10)
         assert not hosts.said("done")
+        assert len(await hosts.unfinished()) == 3
 
         hosts.broken.clear()
         for host in site.hosts:
@@ -173,15 +191,32 @@ def test_an_interrupted_host_keeps_its_turn_and_resumes(play):
 
 
 @in_soak
-def test_the_turn_of_a_killed_command_holds_the_others_up_until_its_lease_ends(play):
+def test_the_turn_of_a_killed_command_holds_the_others_up_until_it_is_resumed(play):
     async def story(site, admin, hosts):
         async with admin.session() as session:
-            assert await Turn(session, "host3", "host3", lasts_s=20).take([SCHEDULER])
-        await hosts.run("host1", timeout_s=10)
+            assert await Turn(session, "host3", "host3").take([SCHEDULER])
+        await hosts.run("host1")
         assert "on host3 has not finished" in hosts.outcomes["host1"]
         assert not hosts.restarts
-        await hosts.run("host1")
-        assert hosts.said("done") == 1, hosts.outcomes
+        assert "on host3 has not finished, and no longer runs" in (await hosts.unfinished())[1]
+        await hosts.run(timeout_s=60)
+        assert hosts.said("done") == 3, hosts.outcomes
+        assert not await hosts.unfinished()
+
+    play(story)
+
+
+@in_soak
+def test_an_update_that_fails_its_trial_restarts_nothing_and_holds_nobody_up(play):
+    async def story(site, admin, hosts):
+        hosts.unstartable.add(NODE)
+        await hosts.run()
+        assert not hosts.restarts
+        assert [text.endswith("does not start") for text in await hosts.unfinished()] == [True] * 3
+        hosts.unstartable.clear()
+        await hosts.run()
+        assert hosts.said("done") == 3, hosts.outcomes
+        assert not await hosts.unfinished()
 
     play(story)
 
@@ -207,7 +242,11 @@ def test_a_program_that_ends_without_an_error_has_failed_too(play):
         hosts.ending.add(SCHEDULER)
         await hosts.run("host1")
         assert f"{SCHEDULER} does not run" in hosts.outcomes["host1"]
-        await hosts.run("host1")  # The operator has seen that, and leaves it stopped.
+        hosts.enabled_units = [SCHEDULER]
+        await hosts.run("host1")
+        assert site.keys.restart_turn in site.etcd.keys
+        hosts.enabled_units = []  # The operator has seen that, and disables it.
+        await hosts.run("host1")
         assert hosts.said("done") == 1
         assert site.keys.restart_turn not in site.etcd.keys
 

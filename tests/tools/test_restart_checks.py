@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from sheepctl.commands import host_restart
-from sheepctl.setup import running_programs
+from sheepctl.setup import running_programs, trial_start
 from sheepctl.setup.restart_check import BLOCKING, blocking
 from sheepctl.setup.running_programs import ETCD, Program, is_outdated
 from sheepctl.setup.steps import exclusively
@@ -72,6 +72,7 @@ def command(tmp_path, monkeypatch):
     monkeypatch.setattr(host_restart, "LOCK", tmp_path / "lock")
     monkeypatch.setattr(host_restart, "fatal_mistakes", list)
     monkeypatch.setattr(host_restart, "_role", lambda: Role.MONITOR)
+    monkeypatch.setattr(running_programs, "UNITS", [tmp_path])
     arguments = Namespace(dry_run=False, all=False, timeout=30, json=False)
     return partial(host_restart.host_restart, arguments)
 
@@ -85,6 +86,27 @@ async def test_the_timeout_limits_the_wait_for_another_restart_on_this_host(
         await command()
     assert trio.current_time() == 30
     assert await command() == 0
+
+
+async def test_an_enabled_service_that_does_not_run_is_a_failure_unless_it_is_masked(
+    command, monkeypatch, tmp_path, autojump_clock
+):
+    monkeypatch.setattr(running_programs, "is_installing", lambda: False)
+    monkeypatch.setattr(running_programs, "programs", lambda _: [])
+    (wants := tmp_path / "multi-user.target.wants").mkdir()
+    (wants / MOUNT.unit).symlink_to("/lib/systemd/system/sheepfs-mount@.service")
+    with pytest.raises(TerminalError, match="is enabled, but does not run"):
+        await command()
+    (tmp_path / MOUNT.unit).symlink_to("/dev/null")
+    assert await command() == 0
+
+
+def test_a_trial_has_the_service_of_the_unit_and_its_drop_ins_but_no_dependencies():
+    unit = "[Unit]\nBefore=x\n[Service]\nExecStart=a\n[Install]\nWantedBy=y\n"
+    drop_in = "# /etc/own.conf\n[Unit]\nOnFailure=z\n[Service]\nExecStart=\nExecStart=b\n"
+    trial = trial_start.trial_unit(MOUNT.unit, unit + drop_in)
+    assert "[Service]\nExecStart=a\nExecStart=\nExecStart=b\n" in trial
+    assert not [word for word in ("Before", "WantedBy", "OnFailure") if word in trial]
 
 
 async def test_a_monitor_waits_for_apt_and_checks_that_its_services_stay_up(

@@ -84,13 +84,15 @@ AREA = Area(
           sheepctl host restart
 
         A program is outdated if sheepfs or a library was updated after its start.
-        The command waits for this host's turn. It then restarts etcd, the storage
-        daemons, the mounts and the other services, and waits after each step until
-        the cluster has recovered. VMs keep running, and the host is not rebooted.
+        The command waits for this host's turn, and checks that the new storage
+        daemons and mounts can start. It then restarts etcd, the storage daemons, the
+        mounts and the other services, and waits after each step until the cluster
+        has recovered. VMs keep running, and the host is not rebooted.
 
         You can start it on all hosts at once. The last host finishes the upgrade.
         If the cluster does not recover, it exits with 1, and so do the hosts that
-        wait. Mend the cause, and run it again on the host that failed.
+        wait. Mend the cause, and run it again on the host that failed. It also
+        fails if an enabled service of sheepfs does not run.
         """,
         flag("--all", "also restart the programs that are not outdated", generation=5),
         flag("--dry-run", "only list what would be restarted", generation=5),

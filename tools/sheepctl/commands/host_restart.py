@@ -2,7 +2,9 @@
 
 Always holds:
 - A program is restarted only if the cluster was found well after this host had taken the turn.
+- A node or mount is restarted only after the installed version has passed a trial start (I21).
 - The turn passes on only when the restarted programs stay up, and the cluster has recovered.
+- Until the command has succeeded, a record shows that this host's restart is unfinished.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import socket
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from fnmatch import fnmatch
 from functools import partial
 from hashlib import sha256
@@ -22,13 +25,14 @@ import trio
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.host_settings import fatal_mistakes
 from sheepctl.output import answer, say
-from sheepctl.setup import running_programs
+from sheepctl.setup import running_programs, trial_start
 from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.known_cluster import with_current_members
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.running_programs import ETCD, NODES, STAGES, Program
+from sheepctl.setup.running_programs import ETCD, MOUNTS, NODES, STAGES, Program
 from sheepctl.setup.steps import lock_file, try_to_lock
+from sheepctl.setup.unfinished import Work, work_record
 from sheepfs import __version__
 from sheepfs.api.checks.finding import some
 from sheepfs.api.session import Session, open_session
@@ -36,6 +40,7 @@ from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.transactions import patiently
+from sheepfs.metadata.work_records import RESTART
 from sheepfs.net.transport import TCP
 from sheepfs.units import format_duration
 
@@ -46,6 +51,9 @@ POLL_S = 2.0
 STEADY_S = 5.0
 """How long all must stay well after a restart. Health may take this long to notice (I20)."""
 SHORTEST_TURN_S = 3600.0
+"""Unused, since a turn no longer expires."""
+STARTING_S = 30.0
+"""How long an enabled service that this command has not restarted may take to come up."""
 NOTE_EVERY_S = 15.0
 LAST_WORD_S = 10.0
 Obstacle = Callable[[], Awaitable[str]]
@@ -67,8 +75,6 @@ async def host_restart(arguments: Namespace) -> int:
             units, lines = await _restart_without_turn(arguments), list[str]()
         else:
             units, lines = await _restart_in_turn(arguments)
-    if again := _all_due(everything=False):
-        raise TerminalError(f"an update has outdated {some(again)} meanwhile: run this again")
     done = f"Restarted {', '.join(units)}." if units else "No program here is outdated."
     content = {"version": __version__, "units": units, "notes": lines}
     return answer(arguments, content, done, *lines)
@@ -80,7 +86,26 @@ async def _restart_without_turn(arguments: Namespace) -> list[str]:
     if units := _due(STAGES[-1], arguments.all):
         await running_programs.restart(units)
         await _wait("the services", partial(_look_twice, units), arguments.timeout)
+    await _check_host(arguments.timeout)
     return units
+
+
+async def _check_host(timeout_s: float) -> None:
+    """Raise TerminalError unless all enabled services run, and none is outdated."""
+    await _wait("all enabled services", _absent_service, min(timeout_s, STARTING_S))
+    if again := _all_due(everything=False):
+        raise TerminalError(f"an update has outdated {some(again)} meanwhile: run this again")
+
+
+async def _absent_service() -> str:
+    units = [unit for stage in STAGES for unit in running_programs.enabled(stage)]
+    pids = dict(running_programs.programs(units))
+    if absent := [unit for unit in units if not pids.get(unit)]:
+        return (
+            f"{absent[0]} is enabled, but does not run (see journalctl -u '{absent[0]}')."
+            " Start it, or disable it"
+        )
+    return ""
 
 
 async def _restart_in_turn(arguments: Namespace) -> tuple[list[str], list[str]]:
@@ -109,8 +134,8 @@ class HostRestart:
         self._session = session
         self._timeout_s = timeout_s
         self._everything = everything
-        # A restart and a recovery lie between two renewals, and each may use up the timeout.
-        self._turn = Turn(session, host, _machine(), max(SHORTEST_TURN_S, 2 * timeout_s))
+        self._work = Work(session, replace(work_record(RESTART), host=host))
+        self._turn = Turn(session, host, _machine())
         self._patience = trio.CancelScope()
         self._last_holder = ("", "")
         self._stall = ""
@@ -118,38 +143,50 @@ class HostRestart:
 
     async def run(self) -> list[str]:
         """Do it all; return lines about the upgrade of the whole cluster. Raises SheepError."""
-        try:
-            await self._restart_all()
-        except BaseException as error:
-            await self._leave(str(error) if isinstance(error, SheepError) else "it was interrupted")
-            raise
-        try:
-            # If another host has the turn, that host will finish.
-            is_mine = await patiently(self._turn.take)
-            lines = await patiently(self._finish_upgrade) if is_mine else []
-        except BaseException:
-            await self._leave()  # This host's programs work, so the other hosts may go on.
-            raise
-        await patiently(self._turn.end)
+        async with self._work.running():
+            await patiently(self._work.take)
+            try:
+                lines = await self._run_in_turn()
+            except (KeyboardInterrupt, trio.Cancelled):
+                if not (self.restarted or self._work.is_resumed):
+                    await _last_word(self._work.end)  # The operator has changed their mind.
+                raise
+            await _check_host(self._timeout_s)
         return lines
 
-    async def _leave(self, failure: str = "") -> None:
-        with trio.move_on_after(LAST_WORD_S) as scope, suppress(SheepError):
-            scope.shield = True
-            await self._turn.end(failure)
+    async def _run_in_turn(self) -> list[str]:
+        async with self._turn.running():
+            try:
+                await self._restart_all()
+            except BaseException:
+                await _last_word(self._free_unused_turn)
+                raise
+            try:
+                # If another host has the turn, that host will finish.
+                is_mine = await patiently(self._turn.take)
+                return await patiently(self._finish_upgrade) if is_mine else []
+            except BaseException:
+                await _last_word(self._turn.end)  # This host's programs work, so others may go on.
+                raise
+
+    async def _free_unused_turn(self) -> None:
+        """A host that has restarted nothing must not hold the others up."""
+        holder = await self._turn.holder()
+        if holder and not holder.units:
+            await self._turn.end()
 
     async def _restart_all(self) -> None:
         await self._wait("the installation to end", _installation)
         earlier = await patiently(self._turn.holder)
         if earlier and self._turn.is_mine(earlier):
-            await patiently(self._turn.take)
-            # An operator may have stopped or removed a service since then.
-            wanted = running_programs.programs(earlier.units.split())
-            await self._wait_recovered([each.unit for each in wanted])
+            await self._resume(earlier.units.split())
         for stage in STAGES:
             if not _due(stage, self._everything):
                 continue
             await self._wait("this host's turn", self._take_turn)
+            if await self._try_starts(stage):
+                # The trials take time, in which a node may have failed.
+                await self._wait("this host's turn", self._take_turn)
             if not self.restarted:
                 await patiently(partial(cluster_upgrade.begin, self._session, _may_administer()))
             # Listed anew, because the wait may have been long.
@@ -157,14 +194,38 @@ class HostRestart:
                 await self._restart(units)
                 await self._wait_recovered(units)
 
+    async def _try_starts(self, stage: Sequence[str]) -> bool:
+        """Give a stage's nodes or mounts a trial start. Return whether there were any.
+
+        Before the first restart, all are tried, so that a broken update changes nothing.
+        """
+        patterns = [each for each in (NODES, MOUNTS) if each in stage or not self.restarted]
+        units = _due(patterns, self._everything)
+        for unit in units:
+            await trial_start.try_unit(unit)
+        return bool(units)
+
+    async def _resume(self, begun: Sequence[str]) -> None:
+        """Bring up the units that an earlier run has restarted."""
+        await patiently(self._turn.take)
+        # An operator may have stopped or removed a service since then.
+        found = running_programs.programs(begun)
+        if failed := [each.unit for each in found if not each.pid]:
+            say(f"starting {', '.join(failed)}")
+            with trio.move_on_after(self._timeout_s):
+                await running_programs.start(failed)
+        wanted = {*(each.unit for each in found), *running_programs.enabled(begun)}
+        await self._wait_recovered(sorted(wanted))
+
     async def _take_turn(self) -> str:
         """Try once; return what is in the way. Raises TerminalError: another host has failed."""
         holder = await self._turn.holder()
         if holder and not self._turn.is_mine(holder):
             if holder.failure:
+                what = "the restart" if holder.command == RESTART else f"`{holder.command_line}`"
                 raise TerminalError(
-                    f"the restart on {holder.host} has failed: {holder.failure}. Mend that, and run"
-                    " `sheepctl host restart` there first"
+                    f"{what} on {holder.host} has failed: {holder.failure}. Mend that, and run"
+                    f" `{holder.command_line}` there first"
                 )
             if (holder.host, holder.machine) != self._last_holder:
                 # The queue moves, and may be of any length.
@@ -215,6 +276,12 @@ class HostRestart:
             return [f"These nodes do not run version {__version__}: {some(left)}."]
         sealing = await cluster_upgrade.finish(self._session) if _may_administer() else []
         return [f"All storage daemons have version {__version__}.", *sealing]
+
+
+async def _last_word(change: Callable[[], Awaitable[None]]) -> None:
+    """Try a change in etcd while the command is failing or being interrupted."""
+    with trio.move_on_after(LAST_WORD_S, shield=True), suppress(SheepError):
+        await change()
 
 
 async def _wait(

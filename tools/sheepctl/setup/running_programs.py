@@ -14,7 +14,7 @@ import trio
 
 import sheepfs
 from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.steps import run
+from sheepctl.setup.steps import UNITS, run
 from sheepfs.core.errors import TerminalError
 from sheepfs.mount import keeper, mountpoint, worker_paths
 
@@ -58,6 +58,14 @@ def programs(patterns: Sequence[str]) -> list[Program]:
             pid = int(unit["MainPID"]) if unit["ActiveState"] == "active" else 0
             found.append(Program(unit["Id"], pid))
     return sorted(found)
+
+
+def enabled(patterns: Sequence[str]) -> list[str]:
+    """Return the services with such names that start at boot."""
+    patterns = [each for each in patterns if each != ETCD or HostEtcd.is_ours()]
+    names = {link.name for each in patterns for link in UNITS[0].glob(f"*.wants/{each}")}
+    # Masking a unit leaves its link.
+    return sorted(name for name in names if (UNITS[0] / name).resolve() != Path(os.devnull))
 
 
 def is_outdated(program: Program) -> bool:
@@ -155,7 +163,16 @@ async def restart(units: Sequence[str]) -> None:
 
     Cancellation: systemd goes on with the restart.
     """
-    line = ["systemctl", "restart", "--", *units]
+    await _systemctl("restart", units)
+
+
+async def start(units: Sequence[str]) -> None:
+    """Like `restart`, but it leaves alone what runs or is starting."""
+    await _systemctl("start", units)
+
+
+async def _systemctl(verb: str, units: Sequence[str]) -> None:
+    line = ["systemctl", verb, "--", *units]
     done = await trio.run_process(line, capture_stderr=True, check=False)
     if done.returncode:
         raise TerminalError(" ".join(done.stderr.decode(errors="replace").split()).rstrip("."))
