@@ -25,6 +25,7 @@ from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
+from sheepfs.host_settings import UNIT_VARIABLE
 from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
@@ -331,6 +332,7 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
     settings = parse(sys.argv[1:] if arguments is None else arguments)
     if directory := trial_directory():
         settings = _for_trial(settings, directory)
+        os.environ.pop(UNIT_VARIABLE, None)  # The trial's keeper must never restart the real unit.
     how = (settings.log_format, settings.log_level)
     log_to_stderr(*how)
     raise_open_files()
