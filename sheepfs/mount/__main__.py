@@ -38,7 +38,7 @@ from sheepfs.mount.openers import describe as describe_users
 from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.mount.workers import MAX_WORKERS, Workers, wait_until_unneeded
-from sheepfs.net.transport import TCP
+from sheepfs.net.transport import TCP, Listener
 from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
@@ -75,6 +75,7 @@ PROGRAM = (sys.executable, "-P", "-m", "sheepfs.mount.__main__")
 """Workers start in /. Without -P, Python would look for our code in a mount at /sheepfs."""
 CLOSING_S = 0.5
 AGAIN_S = 1.0
+METRICS_AGAIN_S = 3.0
 TRIAL_WAIT_S = 30.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)
 
@@ -506,6 +507,13 @@ async def _start_metrics(
     journal: Journal,
     workers: Workers | None,
 ) -> None:
+    def export(listener: Listener) -> None:
+        log.info("metrics are served at port %d", listener.port)
+        if place.is_worker:
+            journal.change({worker_metrics.PORT: listener.port})
+        amend = partial(worker_metrics.add_workers, workers) if workers else None
+        nursery.start_soon(Exporter(namespace.metrics, amend).serve, listener)
+
     try:
         listener = await TCP.listen(address)
     except (SheepError, OSError) as error:
@@ -513,12 +521,17 @@ async def _start_metrics(
             raise
         # The former process has left, so an exit would freeze all programs that use the mount.
         log.error("the mount goes on without metrics: %s", error)
-        return
-    log.info("metrics are served at port %d", listener.port)
-    if place.is_worker:
-        journal.change({worker_metrics.PORT: listener.port})
-    amend = partial(worker_metrics.add_workers, workers) if workers else None
-    nursery.start_soon(Exporter(namespace.metrics, amend).serve, listener)
+        nursery.start_soon(_retry_metrics, address, export)
+    else:
+        export(listener)
+
+
+async def _retry_metrics(address: str, export: Callable[[Listener], None]) -> None:
+    """A former process that is stuck at a hung drive keeps its port until the drive answers."""
+    while True:
+        await trio.sleep(METRICS_AGAIN_S)
+        with contextlib.suppress(SheepError, OSError):
+            return export(await TCP.listen(address))
 
 
 @contextlib.asynccontextmanager

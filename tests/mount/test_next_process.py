@@ -155,6 +155,7 @@ def test_under_its_unit_it_serves_until_a_successor_has_started(unmounted):
         go_on(mount, "--replace", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")
     assert former.wait(TIMEOUT_S) == 0
     assert "goes on without metrics" in mount.log
+    wait_for(lambda: "metrics are served" in mount.log, TIMEOUT_S, "the port to be taken later")
     assert ask(writer, 0.1) > before
     writer.communicate(timeout=TIMEOUT_S)
 

@@ -21,6 +21,8 @@ def check_work(facts: Facts) -> Iterator[Finding]:
         else:
             text = f"`{line}` on {host} has not finished, and no longer runs"
             remedy = f"run `{line}` on {host}"
+        if host not in facts.live_hosts:
+            remedy += f". If that host is gone or renamed, run `sheepctl host dismiss {host}`"
         yield finding("work-unfinished", *map(printable, (subject, text, remedy)))
 
 

@@ -211,9 +211,8 @@ class HostRestart:
         # An operator may have stopped or removed a service since then.
         found = running_programs.programs(begun)
         if failed := [each.unit for each in found if not each.pid]:
-            say(f"starting {', '.join(failed)}")
-            with trio.move_on_after(self._timeout_s):
-                await running_programs.start(failed)
+            # They serve nothing. One that hangs in its start may still run the broken version.
+            await self._restart(failed)
         wanted = {*(each.unit for each in found), *running_programs.enabled(begun)}
         await self._wait_recovered(sorted(wanted))
 
@@ -225,13 +224,14 @@ class HostRestart:
                 what = "the restart" if holder.command == RESTART else f"`{holder.command_line}`"
                 raise TerminalError(
                     f"{what} on {holder.host} has failed: {holder.failure}. Mend that, and run"
-                    f" `{holder.command_line}` there first"
+                    f" `{holder.command_line}` there first. If it cannot run there any more:"
+                    f" sheepctl host dismiss {holder.host}"
                 )
             if (holder.host, holder.machine) != self._last_holder:
                 # The queue moves, and may be of any length.
                 self._last_holder = holder.host, holder.machine
                 self._patience.deadline = trio.current_time() + self._timeout_s
-            return holder.unfinished
+            return f"{holder.unfinished} (see `sheepctl cluster status`)"
         # A host that cannot begin must not keep the turn from one that can.
         if holder is None and (obstacle := await self._obstacle()):
             return obstacle

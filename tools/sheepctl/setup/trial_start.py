@@ -9,6 +9,7 @@ Always holds: a trial takes nothing from the running service, and leaves nothing
 from __future__ import annotations
 
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 
 import trio
@@ -75,6 +76,8 @@ def trial_unit(unit: str, definition: str) -> str:
             "SendSIGKILL=yes",
             # The trial's mount is invisible to the host, and ends with its processes.
             "PrivateMounts=yes",
+            # An older program ignores the variable, and would take the real mount over.
+            *(["InaccessiblePaths=-%f"] if fnmatch(unit, running_programs.MOUNTS) else []),
             "RuntimeDirectory=",
             f"RuntimeDirectory={_DIRECTORY}",
             f"Environment={TRIAL_VARIABLE}=/run/{_DIRECTORY}",
