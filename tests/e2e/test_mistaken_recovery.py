@@ -87,6 +87,10 @@ def test_a_recovery_behind_a_pulled_cable_is_undone_under_a_guest(site, both_wri
     for system in systems[:2]:
         wait_until(system, "journalctl -b -u etcd | grep 'permanently removed'")
     guest.wait_commits()
+    # The recovered host knows least, above all once it has removed the others.
+    said = refused(third, STATUS)
+    assert "TWO SIDES" in said
+    assert (STATUS if both_write else "systemctl stop etcd") in said.splitlines()[-1]
     assert follow_advice(systems, first) == ["systemctl stop etcd", "sheepctl metadata rejoin"]
     assert_well(guest, nodes=3)
     assert_whole(systems, expected)

@@ -4,6 +4,7 @@ import pytest
 
 from sheepctl.setup.etcd_states import Members
 from sheepctl.setup.recovery_advice import Outage, Situation, with_etcd, without_etcd
+from sheepfs.core.timeline import UNKNOWN
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.recovery.sources import NewerCopyRecord
 
@@ -37,6 +38,11 @@ def test_without_etcd(states, member, expected):
         (ALONE, {"running_elsewhere": {"h2": ""}}, "h1: systemctl stop etcd"),
         (ALONE, {"running_elsewhere": {"h2": ""}, "is_open": True}, "h2: systemctl restart"),
         (ALONE, {"diverged": {"h2": ""}, "is_held": True}, "h2: sheepctl cluster restore"),
+        (ALONE, {"strangers": ["h2", "h3"]}, "h2: sheepctl metadata status"),
+        ("WORKS SILENT DENIES", {"strangers": ["h2", "h3"]}, "h3: sheepctl metadata status"),
+        ("WORKS SILENT SILENT", {"strangers": ["h2"], "is_held": True}, "this host: sheepctl"),
+        (ALONE, {"running_elsewhere": {"h2": UNKNOWN}}, "h2: sheepctl metadata status"),
+        ("WORKS WORKS DENIES", {"running_elsewhere": {"h3": UNKNOWN}}, "h3: sheepctl metadata rej"),
         (ALL, {"diverged": {"h2": ""}}, "h2: sheepctl metadata rejoin"),
         (ALL, {"diverged": {"h3": "other"}, "can_serve": False}, "h3: sheepctl cluster restore"),
         (ALL, {"diverged": {"h3": "other"}}, "h3: sheepctl metadata rejoin"),

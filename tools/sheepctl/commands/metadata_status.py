@@ -19,6 +19,7 @@ from sheepctl.setup.recovery_advice import Advice, Outage, Situation
 from sheepctl.setup.steps import exclusively
 from sheepfs.api.doubts import doubtful_disks
 from sheepfs.api.session import Address, Session, Where, open_session
+from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.node_status import NodeReport
 from sheepfs.core.timeline import UNKNOWN, Verdict, id_of
@@ -104,9 +105,19 @@ async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Adv
         newer=await sources.newer_copies(store, keys, current),
         needs_adoption=bool(doubtful) or await hold.awaits_adoption(store, keys),
         is_held=current.restore is not None,
+        strangers=await _strangers(session, members, current),
     )
     lines = [*found.describe(etcd), *describe_unheard(etcd.export, witnesses.silent)]
     return lines, recovery_advice.with_etcd(seen)
+
+
+async def _strangers(session: Session, members: Members, current: ClusterMap) -> list[str]:
+    """See `Situation.strangers`."""
+    if not (lost := [host for host in members.others if host not in members.sources]):
+        return []
+    known = {endpoint(n.address).rpartition(":")[0].strip("[]") for n in current.nodes.values()}
+    known.update(host for member in await session.store.members() for host in member.hosts)
+    return [host for host in lost if host not in known]
 
 
 def _running_elsewhere(

@@ -1,6 +1,8 @@
 """The next step in a recovery of the metadata, from what one host can see. Pure.
 
-Always holds: the advice has one command. If that gives anything up, it refuses or asks by itself.
+Always holds:
+- The advice has one command. If that gives anything up, it refuses or asks by itself.
+- Where this host cannot see what another one has written, the advice is to look there.
 """
 
 from __future__ import annotations
@@ -11,8 +13,9 @@ from typing import NamedTuple
 
 from sheepctl.setup.etcd_states import Members
 from sheepfs.core.doubt import ADOPT
-from sheepfs.core.restore import RELEASE
-from sheepfs.core.timeline import describe
+from sheepfs.core.restore import RELEASE, STATUS
+from sheepfs.core.timeline import UNKNOWN, describe
+from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.recovery.sources import NewerCopyRecord
 
@@ -85,6 +88,8 @@ class Situation:
         ancestors: the ids of the timelines that etcd's has come from.
         running_elsewhere: host -> the other timeline on which its nodes serve.
         diverged: host -> the other timeline whose writes its waiting or stopped drives have.
+        strangers: the addresses of etcd's other hosts where the cluster has neither a member nor a
+            node, as after `host remove`. Nothing has asked them what they have written.
         can_serve: it has at least as many hosts as have diverged, and waits for none of those.
         is_rolled_back: nodes on etcd's own timeline have seen changes that it lacks.
         is_outdated: a copy on this host has names or maps that it lacks.
@@ -107,6 +112,7 @@ class Situation:
     newer: Sequence[NewerCopyRecord] = ()
     needs_adoption: bool = False
     is_held: bool = False
+    strangers: Sequence[str] = ()
 
 
 def with_etcd(seen: Situation) -> Advice:
@@ -117,14 +123,40 @@ def with_etcd(seen: Situation) -> Advice:
         why = "Nodes there know more than the recovered etcd, and tell it when they start."
         hosts = sorted(seen.running_elsewhere)
         return Advice("systemctl restart 'sheepfs-*'", hosts, [why, "Shut their VMs down first."])
+    if refusing := _may_have_run_on(seen):
+        there = " and ".join(refusing)
+        return _look_there(refusing[0], f"Nodes on {there} run, and have removed this host.")
     if seen.running_elsewhere or seen.diverged:
         return _between_sides(seen)
+    if up := [host for host in seen.strangers if seen.members.states[host] is not State.SILENT]:
+        there = " and ".join(up)
+        return _look_there(up[0], f"This cluster has no node on {there}, as after `host remove`.")
     if seen.newer:
         return use_newer(seen.newer[0])
     if lost := _in_state(seen.members, State.STOPPED, State.WAITS, State.DIFFERS):
         why = "etcd does not work there. A reinstalled host joins with `sheepctl cluster token`."
-        return Advice(REJOIN, lost[:1], [why])
+        first = seen.members.own if seen.members.own in lost else lost[0]
+        return Advice(REJOIN, [first], [why])
     return _to_finish(seen)
+
+
+def _may_have_run_on(seen: Situation) -> list[str]:
+    """Return the hosts that refuse to name their timeline, if etcd's may be the mistaken one."""
+    is_alone = len(_in_state(seen.members, State.WORKS)) == 1
+    if not (seen.ancestors and (seen.is_held or is_alone)):
+        return []
+    refusing = {host for host, timeline in seen.running_elsewhere.items() if timeline == UNKNOWN}
+    return sorted(refusing - seen.diverged.keys())
+
+
+def _look_there(host: str, finding: str) -> Advice:
+    why = [
+        finding,
+        "If VMs went on there while etcd was recovered here, there are TWO SIDES.",
+        f"In that case, rejoin or reset no host until you have chosen one: see {RUNBOOK}",
+        "A host that was reinstalled joins with `sheepctl cluster token` instead.",
+    ]
+    return Advice(STATUS, [host], why)
 
 
 def _after_rollback(seen: Situation) -> Advice:
