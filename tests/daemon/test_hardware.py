@@ -199,6 +199,18 @@ def test_the_unit_saves_a_failing_drives_report_and_keeps_it_while_the_drive_sle
         assert SmartReports([drive], tmp_path).current(0).problems
 
 
+def test_a_smartctl_that_ignores_signals_holds_up_no_other_drive(drive, tmp_path):
+    script = unit_scripts()[0].replace("/sys/block/", "sys/block/").replace("/dev/", "sys/block/")
+    (tmp_path / "sys/block/sda").mkdir()
+    hang = "case $* in *sda) trap '' TERM; exec sleep 600;; esac"
+    (tmp_path / "smartctl").write_text(f"#!/bin/sh\n{hang}\necho '{json.dumps(FAILING)}'")
+    (tmp_path / "smartctl").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    line = ["sh", "-c", script.replace(" 30 smartctl", " 2 smartctl")]
+    subprocess.run(line, cwd=tmp_path, env=env, check=True, timeout=60)
+    assert SmartReports([drive], tmp_path).current(0).problems
+
+
 def test_a_new_report_counts_whatever_its_serial_number(drive, tmp_path):
     (tmp_path / "sdb.json").write_text(json.dumps(FAILING | {"serial_number": "behind a bridge"}))
     os.utime(tmp_path / "sdb.json", (1 << 32, 1 << 32))
