@@ -198,13 +198,13 @@ async def _with_recovery(session: Session, facts: Facts) -> Facts:
 
 async def _with_encryption(session: Session, facts: Facts) -> Facts:
     with suppress(ProtocolError):  # An unreadable record must not hide the other findings.
-        if (setting := await ENCRYPTION.get(session)).is_used:
+        setting = await ENCRYPTION.get(session)
+        needed_keys = {*setting.drive_copies.values(), *setting.target_copies.values()}
+        # An older sheepctl replaces the key without noting that in the setting.
+        if (setting.is_used or needed_keys) and session.catalog.secrets.may_hold_key:
+            setting = replace(setting, key=await session.catalog.secrets.key_id() or setting.key)
+        if setting.is_used or needed_keys - {setting.key}:
             places = {place.id: place for place in await session.catalog.places.all()}
-            # An older sheepctl replaces the key without noting that in the setting.
-            if session.catalog.secrets.may_hold_key:
-                setting = replace(
-                    setting, key=await session.catalog.secrets.key_id() or setting.key
-                )
             return replace(facts, encryption=setting, places=places)
     return facts
 

@@ -2,6 +2,7 @@
 
 Always holds:
 - The last export before etcd was emptied, rolled back or restored outlives the rotation.
+- So does the last export under a cluster key, since nobody may have saved the next key.
 - Each cluster id has its own directory, so a new cluster of the same name displaces nothing.
 - etcd learns of an export only once that is durable.
 - An export has the secrets only under the cluster key.
@@ -216,6 +217,8 @@ async def _add(session: Session, directory: Path, export: Export) -> MetadataBac
         is_emptied = _is_only_emptied(full, export) and not is_older
         if is_restored or is_older or is_emptied:
             pinned = await trio.to_thread.run_sync(export_directory.pin, path)
+        elif _is_last_under_its_key(full, export):
+            await trio.to_thread.run_sync(export_directory.pin, path)
         # If daemons work with this etcd, the cluster goes on from here and needs new exports.
         if is_older and not is_restored and not await session.store.get(session.keys.leader):
             raise SheepError(
@@ -254,7 +257,7 @@ def add_generation(directory: Path, export: Export, must_pin: bool = False) -> N
     if found := export_directory.last_full(directory):
         path, last = found
         is_emptied = _is_only_emptied(last, export)
-        if must_pin or is_worth_pinning(last, export):
+        if must_pin or is_worth_pinning(last, export) or _is_last_under_its_key(last, export):
             pinned = export_directory.pin(path)
     export_directory.add(directory, export)
     if pinned and is_emptied:
@@ -271,6 +274,18 @@ def is_worth_pinning(last: Export, export: Export) -> bool:
     """Return whether etcd was restored, rolled back or emptied between two exports."""
     is_restored = export.fencing() != last.fencing()
     return is_restored or went_back(last, export) or _is_only_emptied(last, export)
+
+
+def _is_last_under_its_key(last: Export, export: Export) -> bool:
+    """Return whether the key that opens an export's secrets does not open the next export's."""
+    if SECRETS not in last.site:
+        return False
+    # Imported late: the cryptography library is slow to load.
+    from sheepfs.identity.cluster_key import sealed_by
+
+    return sealed_by(last.site[SECRETS].encode()) != sealed_by(
+        export.site.get(SECRETS, "").encode()
+    )
 
 
 def _is_only_emptied(last: Export, export: Export) -> bool:

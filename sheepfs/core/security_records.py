@@ -56,6 +56,15 @@ class EncryptionRecord(Record):
     """The last one of which the administrator has confirmed a copy."""
     drives: dict[str, str] = field(default_factory=dict)
     """UUID of a LUKS header -> the newest cluster key that opens it; empty if sealing failed."""
+    drive_copies: dict[str, str] = field(default_factory=dict)
+    """Node -> the key that restores the cluster from the metadata on its drive; empty if none is
+    known to. A cluster with plain drives has these entries too."""
+    target_copies: dict[str, str] = field(default_factory=dict)
+    """The same for each backup target that has taken a copy, by its name."""
+    locked: dict[str, str] = field(default_factory=dict)
+    """UUID of a LUKS header -> why the next boot will not unlock that drive."""
+    remedies: dict[str, str] = field(default_factory=dict)
+    """For each of those, what to do on its host."""
 
     @property
     def is_used(self) -> bool:

@@ -195,6 +195,13 @@ CASES = {
     "folder-over-quota": facts(exceeded_quotas=[Quota("team", 2, 1, 2, 1)]),
     "cluster-key-unsaved": facts(encryption=replace(ENCRYPTING, saved_key="old")),
     "drive-key-unsealed": facts(encryption=ENCRYPTING, places={3: on_drive("ab" * 16)}),
+    "restore-needs-earlier-key": facts(
+        encryption=EncryptionRecord(key="new", drive_copies={"3": "old"})
+    ),
+    "drive-stays-locked": facts(
+        encryption=replace(ENCRYPTING, locked={"ab" * 16: "its key file is empty"}),
+        places={3: on_drive("ab" * 16)},
+    ),
     "drive-plain": facts(encryption=ENCRYPTING, places={3: on_drive("none")}),
     "drive-encryption-unknown": facts(encryption=ENCRYPTING, places={3: on_drive("")}),
     "backups-unknown": backups(error="a bad record"),

@@ -122,6 +122,7 @@ CODES: dict[str, Code] = {
     "etcd-two-members": Code(DEGRADED),
     "etcd-one-member": Code(DEGRADED),
     "drive-worn": Code(DEGRADED),
+    "drive-stays-locked": Code(DEGRADED),
     "node-draining": Code(DEGRADED, "remove the node once its data has moved"),
     "too-few-nodes": Code(DEGRADED),
     "zone-vital": Code(DEGRADED),
@@ -168,8 +169,14 @@ CODES: dict[str, Code] = {
     ),
     "drive-key-unsealed": Code(
         WARNING,
-        "run `sheepctl host upkeep` there, and keep the earlier cluster key until then",
+        "run `sheepctl host upkeep` there, and keep the earlier cluster key",
         key="encryption:unsealed",
+    ),
+    "restore-needs-earlier-key": Code(
+        WARNING,
+        "keep the earlier cluster key. If this lasts a minute, run `sheepctl metadata backup`"
+        " there, with this release or a later one",
+        key="encryption:restore:{}",
     ),
     "drive-plain": Code(
         WARNING,

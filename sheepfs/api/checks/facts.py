@@ -65,7 +65,7 @@ class Facts:
         leased_nodes: those whose daemon has a lease in etcd. Empty while all nodes answer.
         moves: the disks that have an unfinished move, by name.
         lost_movers: disk -> the program that held it only to move it, and has lost its lock.
-        places: by node. Empty unless the cluster uses encryption.
+        places: by node. Empty unless the cluster uses encryption, or copies need an earlier key.
         unfinished_work: the procedures that have begun, and whose command no longer runs.
     """
 

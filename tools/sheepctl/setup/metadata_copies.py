@@ -9,6 +9,7 @@ Always holds:
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,27 +20,32 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import host_disks, host_plan
+from sheepctl.setup import host_disks, host_plan, restore_proof
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_sources import ON_DRIVE as ON_DRIVE
 from sheepctl.setup.host_sources import report_newer_copies
+from sheepctl.setup.restore_proof import Needs
 from sheepfs import durable
 from sheepfs.api import export_directory, export_tip, metadata_backups
 from sheepfs.api.backups import metadata_copies, targets
-from sheepfs.api.backups.store import in_thread
+from sheepfs.api.backups.store import Store, in_thread
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.export_tip import Tip
 from sheepfs.api.metadata_backups import MetadataBackup, NotCopiedError, NotStoredError
 from sheepfs.api.session import Where
+from sheepfs.api.settings import ENCRYPTION
 from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.core.export_record import FOLLOWER
 from sheepfs.core.metadata_export import Export
+from sheepfs.core.quoting import cause
 from sheepfs.host_settings import read_file
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.service import SETTINGS_FILE, own_unit
 from sheepfs.tasks import gather
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
+
+log = logging.getLogger(__name__)
 
 PATIENCE_S = 120.0
 FOLLOWING = Path("/run/sheepfs-follow/following")
@@ -56,6 +62,50 @@ class Copies:
 
     copies: list[str]
     failed: dict[str, str]
+
+
+class _Proofs:
+    """Reads one export's copies back, and tells health from which the cluster key restores."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._needs: Needs | None = None
+        self._recorded_targets: dict[str, str] = {}
+        self._nodes: dict[int, bool] = {}
+        self._targets: list[str] = []
+
+    async def begin(self) -> None:
+        """Read what the copies must offer."""
+        with suppress(SheepError):  # A copy without a proof is still worth making.
+            self._needs = await restore_proof.current_needs(self._client.session)
+            self._recorded_targets = (await ENCRYPTION.get(self._client.session)).target_copies
+
+    async def try_drive(self, place: Path) -> None:
+        """Try the key on a drive's newest copy. Raises OSError, SheepError."""
+
+        def prove(needs: Needs) -> bool:
+            with on_drive(place, self._client.session.config.cluster) as directory:
+                return needs.are_met_in(directory)
+
+        if self._needs and (node := await in_thread(restore_proof.node_at, place)) is not None:
+            self._nodes[node] = await in_thread(prove, self._needs)
+
+    async def try_target(self, name: str, store: Store) -> None:
+        """Try the key on a target's newest copy, until that has worked once. Raises SheepError."""
+        needs = self._needs
+        if needs and self._recorded_targets.get(name) != needs.key.id:
+            fetched = await in_thread(metadata_copies.newest, store, needs.key)
+            if needs.are_met_by(fetched):
+                self._targets.append(name)
+
+    async def record(self) -> None:
+        """Store the results. If that fails, health goes on waiting for them."""
+        if self._needs is None:
+            return
+        with suppress(SheepError):
+            names = [target.name for target in await targets.list_all(self._client)]
+            session, key = self._client.session, self._needs.key
+            await restore_proof.record(session, key, self._nodes, self._targets, names)
 
 
 async def back_up_everywhere(
@@ -118,11 +168,11 @@ async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     say(problem)
 
 
-async def copy_to_drives(where: Where) -> None:
+async def copy_to_drives(where: Where, *, to_targets: bool = False) -> None:
     """Give the drives a copy without waiting for the timer. A failure is only a note."""
     try:
         async with open_client(where) as client:
-            await back_up_everywhere(client, where.etcd, to_targets=False)
+            await back_up_everywhere(client, where.etcd, to_targets=to_targets)
     except SheepError as error:
         say(f"the drives have no new copy of the metadata until the next hourly export: {error}")
 
@@ -144,13 +194,15 @@ def site_settings(etcd: str) -> dict[str, str]:
 async def _spread(
     client: Client, export: Export, to_targets: bool, must_pin: bool = False
 ) -> Copies:
+    proofs = _Proofs(client)
+    await proofs.begin()
     writers: _Writers = {
-        str(place): partial(_to_drive, place, export, must_pin) for place in drives_in_use()
+        str(place): partial(_to_drive, place, export, must_pin, proofs) for place in drives_in_use()
     }
     failed = {}
     if to_targets:
         try:
-            writers |= await _target_writers(client, export)
+            writers |= await _target_writers(client, export, proofs)
         except SheepError as error:
             failed["the backup targets"] = str(error)
 
@@ -164,34 +216,43 @@ async def _spread(
             failed[place] = error.strerror or str(error)
         except SheepError as error:
             failed[place] = str(error)
+        except Exception as error:  # It would cancel the writes to all other places.
+            log.debug("the copy to %s has failed", place, exc_info=True)
+            failed[place] = cause(error)
 
     await gather(write, list(writers))
+    await proofs.record()
     for place, why in sorted(failed.items()):
         say(f"no copy of the metadata went to {place}: {why}")
     return Copies([place for place in writers if place not in failed], failed)
 
 
-async def _target_writers(client: Client, export: Export) -> _Writers:
+async def _target_writers(client: Client, export: Export, proofs: _Proofs) -> _Writers:
     key = await client.catalog.secrets.key()
     return {
-        f"target {target.name}": partial(_to_target, client, target.name, export, key)
+        f"target {target.name}": partial(_to_target, client, target.name, export, key, proofs)
         for target in await targets.list_all(client)
     }
 
 
-async def _to_target(client: Client, name: str, export: Export, key: ClusterKey | None) -> None:
+async def _to_target(
+    client: Client, name: str, export: Export, key: ClusterKey | None, proofs: _Proofs
+) -> None:
     if key is None:
         raise TerminalError(_NO_KEY)
     async with targets.opened(client, name) as repository:
         await in_thread(metadata_copies.add, repository.store, export, key)
+        await proofs.try_target(name, repository.store)
 
 
-async def _to_drive(place: Path, export: Export, must_pin: bool) -> None:
+async def _to_drive(place: Path, export: Export, must_pin: bool, proofs: _Proofs) -> None:
     while True:
         try:
-            return await in_thread(_write_to_drive, place, export, must_pin)
+            await in_thread(_write_to_drive, place, export, must_pin)
+            break
         except BlockingIOError:
             await trio.sleep(metadata_backups.RETRY_S)
+    await proofs.try_drive(place)
 
 
 def _write_to_drive(place: Path, export: Export, must_pin: bool) -> None:

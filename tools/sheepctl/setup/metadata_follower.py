@@ -5,6 +5,7 @@ Always holds:
   generation, and the one before it stays as it was.
 - Nothing is copied from an etcd that lacks what a copy or a node has seen.
 - A restart or a gap in etcd's history adds an increment and no generation, so it displaces none.
+- A place gets a new export as soon as the current cluster key does not restore from its last one.
 - Each place has its own task and at most one thread, so a hung drive stops no other.
 """
 
@@ -22,23 +23,32 @@ from typing import TypeVar
 
 import trio
 
-from sheepctl.setup import metadata_copies
+from sheepctl.setup import metadata_copies, restore_proof
 from sheepctl.setup.host_sources import report_newer_copies
+from sheepctl.setup.restore_proof import Needs
 from sheepfs import durable
 from sheepfs.api import export_directory, export_tip, metadata_backups
 from sheepfs.api.backups.store import in_thread
 from sheepfs.api.client import Client
 from sheepfs.api.export_tip import Tip
 from sheepfs.api.metadata_backups import NotCopiedError, NotStoredError
-from sheepfs.core.errors import ProtocolError, SheepError, TerminalError, UnreachableError
+from sheepfs.core.errors import (
+    ProtocolError,
+    SheepError,
+    TerminalError,
+    UnreachableError,
+    UsageError,
+)
 from sheepfs.core.export_increments import Increment, difference
 from sheepfs.core.export_record import EXPORTS, FOLLOWER, ExportsRecord
 from sheepfs.core.metadata_export import Export
+from sheepfs.core.quoting import cause
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import EtcdMemory
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.recent_changes import RecentChanges
 from sheepfs.metadata.restored import refuse_lost_write
+from sheepfs.metadata.secret_records import NoKeyError
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import gather, plain_errors
 
@@ -68,6 +78,10 @@ class _Place:
     failing_since: float = math.inf
     next_listing: float = -math.inf
     is_updating: bool = False
+    tried: tuple[str, Needs] | None = None
+    """The name of the export on which the cluster key was last tried, and what it had to offer."""
+    next_try: float = math.inf
+    """When to repeat that, if it has failed."""
     _in_use: threading.Lock = field(default_factory=threading.Lock)
 
     async def call(self, work: Callable[..., _T], *arguments: object) -> _T:
@@ -138,6 +152,9 @@ class Follower:
         self._listing = trio.Lock()
         """Held while all keys are in memory."""
         self._last_difference: Increment | None = None
+        self._needs: Needs | None = None
+        self._needs_revision = -1
+        self._next_needs_reading = -math.inf
 
     async def run(self) -> None:
         """Return when a new follower has to take over. Raises SheepError."""
@@ -179,6 +196,7 @@ class Follower:
         self._find_places()
         if not (await self._is_wanted() and await self._changes.advance()):
             return False
+        await self._read_needs()
         for place in self._places:
             if not place.is_updating:
                 place.is_updating = True
@@ -189,6 +207,18 @@ class Follower:
 
     async def _is_wanted(self) -> bool:
         return bool((await self._session.setting(EXPORTS, ExportsRecord())).since)
+
+    async def _read_needs(self) -> None:
+        """Learn of a new cluster key or authority. Either comes with a change of the settings."""
+        revision = self._changes.last_needed
+        if revision == self._needs_revision or trio.current_time() < self._next_needs_reading:
+            return
+        try:
+            self._needs = await restore_proof.current_needs(self._session)
+            self._needs_revision = revision
+        except (NoKeyError, UsageError, ProtocolError) as error:  # The increments need no key.
+            log.warning("the copies of the metadata do not get the current secrets: %s", error)
+            self._needs, self._next_needs_reading = None, trio.current_time() + LATE_S
 
     def _find_places(self) -> None:
         cluster = self._session.config.cluster
@@ -231,6 +261,7 @@ class Follower:
     async def _update(self, place: _Place) -> None:
         try:
             if await self._look(place):
+                await self._keep_restorable(place)
                 if not await self._append(place):
                     await self._start_generation(place)
                 place.note_success()
@@ -240,8 +271,42 @@ class Follower:
             place.note_failure(error)
             if place.next_listing <= trio.current_time():
                 place.next_listing = trio.current_time() + LIST_EVERY_S
+        except Exception as error:  # It would end the service, and so stop all other places.
+            log.debug("the update of %s has failed", place.path, exc_info=True)
+            place.note_failure(TerminalError(cause(error)))
+            place.next_listing = trio.current_time() + LIST_EVERY_S
         finally:
             place.is_updating = False
+
+    async def _keep_restorable(self, place: _Place) -> None:
+        """Give a place a new export if the cluster key does not restore from its newest one."""
+        needs, tip = self._needs, self._own_tip(place)
+        if needs is None or tip is None:
+            return
+        if place.tried == (tip.name, needs) and trio.current_time() < place.next_try:
+            return
+        try:
+            if not await self._prove(place, needs):
+                await self._start_generation(place, needs)
+                place.tip = await place.call(export_tip.find, None)
+                await self._prove(place, needs)
+            next_try = math.inf
+        except (UnreachableError, BlockingIOError):
+            raise  # These pass, so the next round tries again.
+        except (OSError, SheepError) as error:  # A drive that is nearly full may take increments.
+            log.warning("%s does not get the current secrets: %s", place.path, error)
+            next_try = trio.current_time() + LIST_EVERY_S
+        place.tried, place.next_try = (tip.name, needs), next_try
+
+    async def _prove(self, place: _Place, needs: Needs) -> bool:
+        """Return whether the cluster key restores from a place, and tell health."""
+        async with self._listing:
+            works = await place.call(needs.are_met_in)
+        if place.is_drive:
+            node = await place.call(lambda _: restore_proof.node_at(place.path))
+            if node is not None:
+                await restore_proof.record(self._session, needs.key, {node: works})
+        return works
 
     async def _append(self, place: _Place) -> bool:
         """Add what a place's newest generation lacks. False: it cannot be continued."""
@@ -281,10 +346,12 @@ class Follower:
             self._last_difference = self._increment(tip, new.revision, difference(old, new))
             return self._last_difference
 
-    async def _start_generation(self, place: _Place) -> None:
+    async def _start_generation(self, place: _Place, needs: Needs | None = None) -> None:
         await place.call(export_directory.check_room, place.tip.export_bytes if place.tip else 0)
         async with self._listing:
             export = await self._export_for(place)
+            if needs and not needs.are_met_by(export):
+                raise TerminalError("the cluster key does not restore from a new export either")
             await report_newer_copies(self._session)  # The drive may have missed a recovery.
             await place.call(_add_generation, place.tip, export)
 

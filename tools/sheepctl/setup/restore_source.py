@@ -62,6 +62,12 @@ class Source:
         return Authority.unpack(json.loads(self.secrets["authority"]))
 
     @property
+    def authority_ids(self) -> set[str]:
+        """The authorities whose private keys are among the secrets."""
+        packed = filter(None, map(self.secrets.get, ("authority", "next-authority")))
+        return {Authority.unpack(json.loads(each)).id for each in packed}
+
+    @property
     def security(self) -> SecurityRecord:
         """The restored cluster's access settings."""
         value = self.export.keys.get(_SECURITY)
@@ -182,9 +188,12 @@ def with_secrets(export: Export, key: ClusterKey | None) -> Source:
     trusted_before = secrets.pop(TRUSTED, b"").decode()
     source = Source(export, key, secrets, trusted_before)
     signs = source.security.signs
-    if "authority" not in secrets or (signs and signs != source.authority.id):
+    if "authority" not in secrets or (signs and signs not in source.authority_ids):
         raise UsageError(f"the secrets under this key lack the current authority. {_WITHOUT}")
-    return source
+    if signs and signs != source.authority.id:
+        # The increments have a later step of the rotation than the export's secrets.
+        secrets["authority"] = secrets.pop("next-authority")
+    return replace(source, secrets=secrets)
 
 
 def without_secrets(export: Export) -> Source:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from sheepctl.setup.drive_sealing import note_key
+from sheepctl.setup.restore_proof import expect_proofs, record
 from sheepctl.setup.token import Token
 from sheepfs.api.alerts.status import ServiceRecord, service_key
 from sheepfs.api.schedules.records import HostRecord, ScheduleKeys
@@ -111,7 +112,9 @@ async def replace_key(session: Session) -> bool:
     opens_drives = (await ENCRYPTION.get(session)).is_used
     if opens_drives:
         await note_key(session)
+    await expect_proofs(session)
     await secrets.change_key(old, new, copies)
+    await record(session, new, {})  # This names the key for programs that cannot read secrets.
     if opens_drives:
         await note_key(session)
     return True
