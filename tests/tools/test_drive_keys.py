@@ -20,7 +20,9 @@ from sheepctl.setup import (
     drive_keys,
     drive_sealing,
     encrypted_drives,
+    host_plan,
     luks,
+    restore_proof,
     sealing,
 )
 from sheepctl.setup.drive_keys import Keyring, LockedError
@@ -48,6 +50,7 @@ def drive(tmp_path, monkeypatch):
     monkeypatch.setattr(drive_keys, "KEYS", tmp_path / "keys")
     monkeypatch.setattr(drive_keys, "_offered", {})
     monkeypatch.setattr(crypttab, "CRYPTTAB", tmp_path / "crypttab")
+    monkeypatch.setattr(host_plan, "FSTAB", tmp_path / "fstab")
     monkeypatch.setattr(encrypted_drives, "UPKEEP_DROP_IN", tmp_path)
     path = tmp_path / "sdb"
     path.write_bytes(bytes(2 << 20))
@@ -261,6 +264,20 @@ async def test_the_cluster_opens_a_drive_that_has_missed_two_rotations(site, dri
     await drive_sealing.read_encryption(site.session("host2"), None)
     assert key_of(drive) == DRIVE_KEY
     assert not any(b"SHEEPFS-KEY" in kv.value for kv in site.server.keys.values())
+
+
+async def test_the_earlier_key_opens_a_drive_until_the_new_one_restores_from_it(site, drive):
+    session = site.session("host1")
+    first = await session.catalog.secrets.key()
+    await drive_sealing.note_key(session, requires=True, saved=first)
+    await drive_sealing.seal_drives(session)
+    await sealing.replace_key(session)
+    second = await session.catalog.secrets.key()
+    await drive_sealing.note_key(session, saved=second)
+    for restores, wanted in (False, [first, second]), (True, [second]):
+        await restore_proof.record(session, second, {1: restores})
+        await drive_sealing.seal_drives(session)
+        assert openers(drive, first, second) == wanted
 
 
 async def test_health_sees_at_once_that_an_older_release_has_replaced_the_key(site):

@@ -11,7 +11,7 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, note_key
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, note_key
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.settings import ENCRYPTION
 from sheepfs.api.text import printable
@@ -65,7 +65,8 @@ async def _confirm(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         await note_key(session, saved=saved)
     line = f"This is the current cluster key, {saved.id}. Keep the copy away from the cluster."
-    return answer(arguments, {"id": saved.id}, line)
+    more = [KEEP_THE_EARLIER_KEY] if saved.generation > 1 else []
+    return answer(arguments, {"id": saved.id}, line, *more)
 
 
 async def _install(session: Session, key: ClusterKey) -> None:

@@ -3,7 +3,8 @@
 Always holds:
 - A key is stored or sealed only after the drive has accepted it.
 - No key file is deleted, and none is replaced unless the drive refuses it.
-- A sealed copy is deleted only after the copy for the current cluster key has been read back.
+- A sealed copy is deleted only after the copy for the current cluster key has been read back, and
+  that key has been shown to restore the cluster from the drive.
 Source: docs/internals/secrets.md.
 """
 
@@ -169,15 +170,20 @@ def _why_locked(device: Path, header: luks.Header) -> str:
     )
 
 
-def seal(device: Path, keyring: Keyring) -> None:
+def seal(device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None:
     """Let the current and the saved cluster key open a drive, and no retired one.
 
-    Raises SheepError. Each key that should open the drive, and did so before, then still does.
+    Args:
+        keeps_retired: the drive's copy of the metadata may still need a retired key.
+
+    Raises:
+        SheepError: each key that should open the drive, and did so before, still does.
     """
     offer(keyring.known.values())
     _make_directory()
     # Tokens are deleted by number, and another process could give a number to a new token.
-    with exclusively(KEYS / ".lock"):
+    # Each drive has a lock of its own, so that one which hangs holds up no other.
+    with exclusively(KEYS / f".{luks.read_header(device).uuid}.lock"):
         header, wanted = luks.read_header(device), keyring.sealing
         key = key_of(device, header)
 
@@ -195,5 +201,6 @@ def seal(device: Path, keyring: Keyring) -> None:
             raise TerminalError(f"the header of {device} has not kept the sealed key")
         for copy in set(sealed_copies(header)).difference(good):
             is_broken = copy.key_id in wanted or not copy.key_id
-            if is_broken or copy.cluster != keyring.cluster or keyring.is_retired(copy.key_id):
+            may_go = keyring.is_retired(copy.key_id) and not keeps_retired
+            if is_broken or may_go or copy.cluster != keyring.cluster:
                 luks.remove_token(device, copy.number)

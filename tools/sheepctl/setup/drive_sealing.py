@@ -1,23 +1,28 @@
-"""Keeping the cluster key able to open each encrypted drive, through all its replacements.
+"""Keeping each encrypted drive able to be opened: by the current cluster key, and at boot.
 
 Always holds:
 - The cluster keeps each key with which it has sealed a drive's key, as one of its secrets. So it
   still opens a drive that was away during a rotation.
 - Only a drive on which a node of this cluster has run is changed.
 - etcd says that a key opens a drive only after that was tried.
+- A drive that fails or hangs stops the work on no other.
 Source: docs/internals/secrets.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from sheepctl.output import say
-from sheepctl.setup import crypttab, drive_keys, encrypted_drives, host_plan, luks
+from sheepctl.setup import boot_unlock, crypttab, drive_keys, encrypted_drives, host_plan, luks
+from sheepctl.setup.boot_unlock import StaysLockedError
+from sheepctl.setup.chores import outcome_of
 from sheepctl.setup.drive_keys import Keyring
 from sheepctl.setup.known_cluster import removed_nodes
+from sheepfs.api.backups.store import in_thread
 from sheepfs.api.session import Session, Where, open_session
 from sheepfs.api.settings import ENCRYPTION
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
@@ -28,9 +33,13 @@ from sheepfs.metadata.older_programs import name_some
 from sheepfs.metadata.secret_records import NoKeyError
 from sheepfs.metadata.transactions import Draft
 
+DRIVE_PATIENCE_S = luks.PATIENCE_S + 60
 CONFIRM_THE_KEY = (
     "Without that key, the encrypted drives are lost with the hosts' systems. Confirm your copy:"
     " sheepctl cluster key --saved FILE"
+)
+KEEP_THE_EARLIER_KEY = (
+    "Keep the earlier key until the new one is saved, and `sheepctl cluster status` has no warning."
 )
 _NO_KEY = (
     "this cluster has no key, which encrypted drives need. It gets one with certificates"
@@ -51,6 +60,36 @@ class Encryption:
     is_required: bool = False
     keyring: Keyring | None = None
     problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class BootCheck:
+    """What `check_boot` has found.
+
+    Attributes:
+        locked: by node, why its drive will stay locked.
+        problems: a line for each of those, and for each drive whose check has failed.
+        notes: a line for each drive that was mended, or that cannot be checked from here.
+    """
+
+    locked: dict[int, str] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def add(self, node: int, outcome: str | SheepError) -> None:
+        """Add what `boot_unlock.keep_unlockable` has returned or raised for a node's drive."""
+        drive = f"node {node}'s drive"
+        if isinstance(outcome, StaysLockedError):
+            self.locked[node] = str(outcome)
+            self.problems.append(
+                f"{drive} will stay locked: {outcome}. To mend it, {outcome.remedy}"
+            )
+        elif isinstance(outcome, boot_unlock.UnknownError):
+            self.notes.append(f"the upkeep cannot tell whether the boot unlocks {drive}: {outcome}")
+        elif isinstance(outcome, SheepError):
+            self.problems.append(f"{drive} was not checked: {outcome}")
+        elif outcome:
+            self.notes.append(f"{drive} would have stayed locked at boot, and is mended: {outcome}")
 
 
 class _UnreadableError(TerminalError):
@@ -143,17 +182,57 @@ async def seal_drives(session: Session) -> dict[int, str]:
         is_unmanaged = setting.drives.get(place.encryption) == UNMANAGED
         if is_unmanaged and not here[place.encryption].exists():
             continue  # The daily upkeep's sandbox hides the drives until one of them is sealed.
-        try:
-            if key_id := _seal(here[place.encryption], place, keyring, setting.required):
-                sealed[place.encryption] = key_id
-        except SheepError as error:
-            # A dead drive's mapping stays open until its node is removed. Health reports that node.
-            if isinstance(error, _UnreadableError) and not await _runs(session, place.id):
-                continue
-            sealed[place.encryption], failures[place.id] = "", str(error)
+        outcome = await _on_drive(_seal, here[place.encryption], place, keyring, setting)
+        if isinstance(outcome, SheepError):
+            if not await _is_dead(session, place, outcome):
+                sealed[place.encryption], failures[place.id] = "", str(outcome)
+        elif outcome:
+            sealed[place.encryption] = outcome
     gone = {place.encryption for place in places} - {place.encryption for place in current}
     await _record(session, sealed, gone)
     return failures
+
+
+async def check_boot(session: Session) -> BootCheck:
+    """Prove that the next boot unlocks this host's drives, mend them, and tell health the rest.
+
+    Raises SheepError.
+    """
+    check, here = BootCheck(), luks.open_devices()
+    if not (here and session.catalog.secrets.may_hold_key):
+        return check
+    setting = await ENCRYPTION.get(session)
+    if not setting.is_used:
+        return check
+    await read_encryption(session, None)  # With the cluster key, a lost key file is made anew.
+    removed = await removed_nodes(session)
+    verdicts: dict[str, StaysLockedError | None] = {}
+    for place in await session.catalog.places.all():
+        if place.id in removed:
+            verdicts.setdefault(place.encryption, None)
+        elif place.encryption in here and setting.drives.get(place.encryption) != UNMANAGED:
+            outcome = await _on_drive(_keep_unlockable, here[place.encryption], place)
+            if isinstance(outcome, SheepError) and await _is_dead(session, place, outcome):
+                continue
+            if isinstance(outcome, _UnreadableError) and here[place.encryption].exists():
+                outcome = StaysLockedError(str(outcome), boot_unlock.move_data_away(place.id))
+            check.add(place.id, outcome)
+            if isinstance(outcome, StaysLockedError):
+                verdicts[place.encryption] = outcome
+            elif isinstance(outcome, str):
+                verdicts[place.encryption] = None
+    await _record_boot(session, verdicts)
+    return check
+
+
+async def _on_drive(work: Callable[..., str], *arguments: object) -> str | SheepError:
+    """Work on one drive, which may hang or fail in any way. Return the result or the error."""
+    return await outcome_of(partial(in_thread, work, *arguments), DRIVE_PATIENCE_S)
+
+
+async def _is_dead(session: Session, place: NodeRecord, error: SheepError) -> bool:
+    """A dead drive's mapping stays open until its node is removed. Health reports that node."""
+    return isinstance(error, _UnreadableError) and not await _runs(session, place.id)
 
 
 async def _runs(session: Session, node: int) -> bool:
@@ -173,8 +252,9 @@ def _header_of(device: Path, place: NodeRecord) -> luks.Header:
     return header
 
 
-def _seal(device: Path, place: NodeRecord, keyring: Keyring, adopts: bool) -> str:
+def _seal(device: Path, place: NodeRecord, keyring: Keyring, setting: EncryptionRecord) -> str:
     """Return what `EncryptionRecord.drives` is to say of a drive; empty for nothing."""
+    adopts = setting.required
     if place.mount_point != place.directory:  # Such as the system's own drive.
         return UNMANAGED if adopts else ""
     header = _header_of(device, place)
@@ -182,9 +262,35 @@ def _seal(device: Path, place: NodeRecord, keyring: Keyring, adopts: bool) -> st
         line = crypttab.line_of(header.uuid)
         if not (adopts and line and line.key_file):
             return UNMANAGED if adopts else ""
-    drive_keys.seal(device, keyring)
+    restoring_key = setting.drive_copies.get(str(place.id), keyring.current.id)
+    drive_keys.seal(device, keyring, keeps_retired=restoring_key != keyring.current.id)
     encrypted_drives.give_upkeep_access()
     return keyring.current.id
+
+
+def _keep_unlockable(device: Path, place: NodeRecord) -> str:
+    if place.mount_point != place.directory:
+        return ""
+    header = _header_of(device, place)
+    if not encrypted_drives.is_ours(header):
+        return ""
+    return boot_unlock.keep_unlockable(device, header, place.id)
+
+
+async def _record_boot(session: Session, verdicts: Mapping[str, StaysLockedError | None]) -> None:
+    path = session.keys.setting(ENCRYPTION.name)
+    errors = {uuid: error for uuid, error in verdicts.items() if error}
+
+    async def decide(draft: Draft) -> None:
+        old = await draft.get(path, EncryptionRecord) or EncryptionRecord()
+        locked = {uuid: why for uuid, why in old.locked.items() if uuid not in verdicts}
+        remedies = {uuid: what for uuid, what in old.remedies.items() if uuid not in verdicts}
+        for uuid, error in errors.items():
+            locked[uuid], remedies[uuid] = str(error), error.remedy
+        if (new := replace(old, locked=locked, remedies=remedies)) != old:
+            draft.put(path, new)
+
+    await session.catalog.records.commit(decide)
 
 
 async def _record(session: Session, sealed: Mapping[str, str], gone: Collection[str]) -> None:
@@ -205,9 +311,11 @@ def describe_failures(failures: Mapping[int, str]) -> list[str]:
 
 
 async def try_to_seal(session: Session) -> None:
-    """Like `seal_drives`, for a command whose own work is done. Health reports what is left."""
+    """`seal_drives` and `check_boot`, after a command's own work. Health reports what is left."""
     try:
         lines = describe_failures(await seal_drives(session))
+        boot = await check_boot(session)
+        lines += [*boot.notes, *boot.problems]
     except SheepError as error:
         lines = [f"the drives' keys are not sealed until `sheepctl host upkeep` runs: {error}"]
     for line in lines:

@@ -41,6 +41,7 @@ class Header:
         subsystem: a second label.
         data_offset_bytes: where the encrypted data begins.
         tokens: by their numbers.
+        slots: the numbers of the key slots in use.
     """
 
     uuid: str
@@ -48,6 +49,7 @@ class Header:
     subsystem: str = ""
     data_offset_bytes: int = 0
     tokens: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
+    slots: tuple[int, ...] = ()
 
 
 def read_header(device: Path) -> Header:
@@ -61,7 +63,8 @@ def read_header(device: Path) -> Header:
         metadata = json.loads(_cryptsetup("luksDump", _ONLY_READ, "--dump-json-metadata", device))
         offset = min(int(segment["offset"]) for segment in metadata["segments"].values())
         tokens = {int(number): token for number, token in metadata["tokens"].items()}
-        return Header(fields["UUID"], fields["Label"], fields["Subsystem"], offset, tokens)
+        slots = tuple(map(int, metadata["keyslots"]))
+        return Header(fields["UUID"], fields["Label"], fields["Subsystem"], offset, tokens, slots)
     except UsageError:
         raise
     except (TerminalError, *MALFORMED) as error:
@@ -83,10 +86,11 @@ def relabel(device: Path, label: str, subsystem: str) -> None:
     _cryptsetup("config", f"--label={label}", f"--subsystem={subsystem}", device)
 
 
-def accepts(device: Path, key: bytes) -> bool:
-    """Return whether a key opens a device. Raises SheepError."""
+def accepts(device: Path, key: bytes, slot: int | None = None) -> bool:
+    """Return whether a key opens a device, by any key slot or a given one. Raises SheepError."""
+    only = [] if slot is None else [f"--key-slot={slot}"]
     try:
-        _cryptsetup("open", _ONLY_READ, "--test-passphrase", "-d-", device, given=key)
+        _cryptsetup("open", _ONLY_READ, "--test-passphrase", *only, "-d-", device, given=key)
     except WrongKeyError:
         return False
     return True
