@@ -66,7 +66,8 @@ def is_readable(host, name):
 
 def findings(host):
     said = host.attempt("sheepctl cluster status")[1]
-    return set(re.findall(r"cluster-key-unsaved|drive-(?:plain|key-unsealed|encryption)", said))
+    codes = r"cluster-key-unsaved|drive-(?:plain|key-unsealed|encryption|stays-locked)"
+    return set(re.findall(codes, said))
 
 
 def save_key(host, name):
@@ -95,6 +96,12 @@ def create_encrypted(host):
     write_disk(host, 1)
     assert findings(host) == {"cluster-key-unsaved"}
     save_key(host, "first.key")
+    # The next chapter's boot shows that both are mended.
+    host.type("rm -r /etc/sheepfs/drive-keys; sed -i /sheepfs-/d /etc/crypttab")
+    refused(host, "systemctl start sheepfs-upkeep")
+    assert findings(host) == {"drive-stays-locked"}
+    host.type("ls /etc/sheepfs/drive-keys/*.key && sheepctl host upkeep")
+    assert findings(host) == set()
     host.switch_off()
     assert not is_readable(host, "a")
 
@@ -186,7 +193,7 @@ def begin_conversion(host):
     host.type("sheepctl cluster security --encrypt")
     save_key(host, "first.key")
     # That command seals the drives of its own host. On other hosts, the upkeep does.
-    host.type(f"cryptsetup token remove --token-id 0 {D}; sheepctl host upkeep")
+    host.type(f"cryptsetup token remove --token-id 0 {D}; systemctl start sheepfs-upkeep")
     assert sealed_by(host, D) == {key_id(host, "first.key")}
     assert findings(host) == {"drive-plain"}
     assert "ONE COPY FEWER" in wait_for_plan(host, 1)

@@ -238,8 +238,12 @@ AREA = Area(
         Renews its certificate when a third of its year is left. Updates
         /etc/default/sheepfs if etcd has moved to another host. Does this host's part
         of `sheepctl identity rotate`, which restarts the local etcd. Lets the
-        current cluster key open this host's encrypted drives. Hosts that
-        joined run this daily (sheepfs-upkeep.timer).
+        current cluster key open this host's encrypted drives. Checks that the next
+        boot unlocks them, and mends their key files and lines in /etc/crypttab.
+
+        Each chore is tried, also if another fails. The command then fails, and health
+        says so until a later run succeeds. Hosts that joined run this daily
+        (sheepfs-upkeep.timer).
         """,
         flag("--renew", "renew the certificate now"),
     ),

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from contextlib import suppress
 
 from sheepctl.commands.drive_changes import drive_add
 from sheepctl.output import answer, print_json, print_table
-from sheepctl.setup.drive_sealing import describe_failures, seal_drives
-from sheepctl.setup.enrollment import keep_renewed, refuse_expired
-from sheepctl.setup.host_etcd import endpoints
-from sheepctl.setup.host_plan import change_settings
+from sheepctl.setup.enrollment import refuse_expired
 from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.sealing import keep_sealed
-from sheepfs.api.analysis.hosts import Host, metadata_hosts
+from sheepctl.setup.unfinished import Work, work_record
+from sheepctl.setup.upkeep import Upkeep
+from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
 from sheepfs.api.nodes import StopCheck, silent_nodes
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
-from sheepfs.core.errors import UsageError
-from sheepfs.metadata.store import parse_endpoints
+from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.net.transport import TCP
 from sheepfs.units import format_duration, parse_duration
 
@@ -108,27 +106,21 @@ async def host_add_disk(arguments: Namespace) -> int:
 async def host_upkeep(arguments: Namespace) -> int:
     if TCP.identity is not None:
         refuse_expired(TCP.identity.directory)
-    given = parse_endpoints(arguments.etcd)
-    known, port = [endpoint.host.strip("[]") for endpoint in given], given[0].port
     async with open_session(arguments) as session:
-        members = await session.store.members()
-        # Endpoints that `sheepctl join` did not write are the operator's: leave them alone.
-        is_ours = arguments.etcd == endpoints(known, port)
-        hosts = metadata_hosts(known, members) if is_ours else known
-        has_moved = hosts is not known
-        if has_moved:
-            change_settings({"SHEEPFS_ETCD": endpoints(hosts, port)})
-        is_renewed = False
-        if TCP.identity is not None:
-            is_renewed = await keep_renewed(session, TCP.identity, now=arguments.renew)
-        sealing = await keep_sealed(session)
-        failures = await seal_drives(session)
-    answer(
-        arguments,
-        {"renewed": is_renewed, "metadata": hosts, "unsealed_nodes": sorted(failures)},
-        "this host's certificate is renewed" if is_renewed else "no certificate needs renewal",
-        *([f"metadata is on {', '.join(hosts)} now"] if has_moved else []),
-        *sealing,
-        *describe_failures(failures),
-    )
-    return 1 if failures else 0
+        upkeep, work = Upkeep(session, arguments.etcd), Work(session, work_record("host upkeep"))
+        async with work.running():
+            with suppress(
+                SheepError
+            ):  # A full etcd takes no record, but some chores need no write.
+                await work.take()
+            await upkeep.run(renews_now=arguments.renew)
+            content = {
+                "renewed": upkeep.is_renewed,
+                "metadata": upkeep.metadata,
+                "unsealed_nodes": sorted(upkeep.unsealed),
+                "locked_nodes": sorted(upkeep.locked),
+                "failed": {chore: str(error) for chore, error in upkeep.failed.items()},
+            }
+            answer(arguments, content, *upkeep.lines)
+            upkeep.raise_failures()
+    return 0

@@ -8,15 +8,17 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
-from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, try_to_seal
+from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
 from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
 from sheepctl.setup.host_etcd import DATA
+from sheepctl.setup.metadata_copies import copy_to_drives, drives_in_use
 from sheepctl.setup.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
 from sheepctl.setup.stored_authority import stored_authority
+from sheepctl.setup.unfinished import recorded
 from sheepfs.api.session import Session, open_session
-from sheepfs.api.settings import ENCRYPTION
+from sheepfs.api.settings import ENCRYPTION, EXPORTS
 from sheepfs.api.text import moment
-from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import DAYS, Authority, new_id
@@ -152,10 +154,12 @@ async def identity_rotate(arguments: Namespace) -> int:
         rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
         if arguments.begin:
             await _refuse_unknown(session)
-            await _replace_key(session)
-            await rotation.begin(arguments.cluster)
+            await _begin(session, rotation, arguments.cluster)
             for line in await drop_history(session):
                 say(line)
+            # The other hosts' followers renew their drives' copies, but write to no target.
+            if (await EXPORTS.get(session)).since and drives_in_use():
+                await copy_to_drives(arguments, to_targets=True)
             await try_to_seal(session)
         while await rotation.go_on():
             pass
@@ -181,6 +185,20 @@ async def identity_rotate(arguments: Namespace) -> int:
     return 0
 
 
+async def _begin(session: Session, rotation: AuthorityRotation, cluster: str) -> None:
+    """Replace the key, and begin the rotation. Only from then on does health show a rotation."""
+    secrets = session.catalog.secrets
+    key_id = await secrets.key_id()
+    async with recorded(session, "identity rotate", ["--begin"], "the authority") as work:
+        try:
+            await _replace_key(session)
+        except SheepError:
+            if not work.is_resumed and await secrets.key_id() == key_id:
+                await work.end()  # It was refused, so there is nothing to finish.
+            raise
+        await rotation.begin(cluster)
+
+
 async def _replace_key(session: Session) -> None:
     """Replace the cluster key before a rotation, or a stolen key would open the new authority."""
     identities = Identities(session.store, session.keys)
@@ -191,6 +209,7 @@ async def _replace_key(session: Session) -> None:
         say(f"The cluster has a new key. {SAVE_THE_KEY}")
         if (await ENCRYPTION.get(session)).is_used:
             say(CONFIRM_THE_KEY)
+        say(KEEP_THE_EARLIER_KEY)
 
 
 async def _refuse_unknown(session: Session) -> None:

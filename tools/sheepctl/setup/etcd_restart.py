@@ -48,7 +48,8 @@ class EtcdRestart:
         """
         async with self._turn():
             await self._check_others()
-            await trio.to_thread.run_sync(run, "systemctl", "restart", "etcd")
+            restart = "systemctl", "restart", "etcd"
+            await trio.to_thread.run_sync(run, *restart, abandon_on_cancel=True)
             await _until("etcd on this host to answer", self._answers)
 
     @asynccontextmanager
