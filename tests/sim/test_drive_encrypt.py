@@ -14,7 +14,7 @@ from fakes.faulty_disk import FaultyDisk
 from sheepctl.commands import drive_encrypt, host_restart
 from sheepctl.commands.drive_encrypt import Conversion
 from sheepctl.commands.host_restart import HostRestart
-from sheepctl.setup import restart_check
+from sheepctl.setup import restart_check, unfinished
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.drive_sealing import Encryption
 from sheepfs.core.errors import TerminalError
@@ -76,7 +76,7 @@ def test_a_guest_writes_on_while_a_drive_is_erased_and_filled_again(play, monkey
                 await step.do()
             assert old not in site.map().nodes
             await file.write(0, DATA, dsync=True)
-            await trio.sleep(drive_encrypt.TURN_S + 1)
+            await trio.sleep(unfinished.LEASE_S + 1)
             restart = HostRestart(session, "host1", 1, everything=False)
             assert "`sheepctl drive encrypt` on host3" in await restart._take_turn()
         other = await departure(conversion_on(site.hosts[1], session), session)

@@ -56,6 +56,7 @@ from sheepfs.core.seen import HighestSeen
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
+from sheepfs.metadata.work_records import WorkRecord
 from sheepfs.net.transport import TCP
 from storaged.store import superblock
 
@@ -308,6 +309,11 @@ class Site:
             f"--etcd {ETCD}", *(self.words.get(word, word) for word in line.split())
         )
 
+    def unfinished(self):
+        stored = self.sheepctl.server.keys
+        records = (WorkRecord.decode(stored[key].value) for key in stored if KEYS.work in key)
+        return [record.command_line for record in records]
+
     def state(self):
         paths = (path for path in self.root.rglob("*") if self.root / "run" not in path.parents)
         files = {path: path.is_file() and path.stat().st_mtime_ns for path in paths}
@@ -384,6 +390,7 @@ def test_a_command_needs_consent_to_what_it_destroys(
             raise TerminalError(APPROVED)
 
     monkeypatch.setattr(guard, "perform", stop_at_the_steps)
+    monkeypatch.setattr(guard, "recorded", lambda *_: nullcontext())
     monkeypatch.setattr(cluster_recover, "accept_loss", stop_at_the_steps)
     if name not in ("cluster init", "join"):
         site.set_up_host()
@@ -452,6 +459,35 @@ class TestOnOneHost:
     def test_a_host_does_not_release_a_stopped_drive_unverified(self, site):
         site.set_map(down=(3,), groups=((1, 2, 4),))
         assert "verify the data" in site.type("leave --dry-run").out
+
+    @pytest.mark.parametrize(
+        ("line", "ending"),
+        [
+            ("drive remove 3", "node drain 3 --undo"),
+            ("node remove 3 --drain", "node drain 3 --undo"),
+            ("leave", "host dismiss host3 --yes"),
+        ],
+    )
+    def test_an_interrupted_drain_is_unfinished_work(self, site, monkeypatch, line, ending):
+        monkeypatch.setattr(nodes, "_wait_empty", AsyncMock(side_effect=KeyboardInterrupt))
+        assert site.type(f"{line} --yes").code == 130
+        assert site.unfinished() == [f"sheepctl {line}"]
+        assert site.type(ending).code == 0
+        assert site.unfinished() == []
+
+    def test_a_removal_that_has_nothing_left_to_do_ends_its_record(self, site, monkeypatch):
+        monkeypatch.setattr(nodes, "_wait_empty", AsyncMock(side_effect=KeyboardInterrupt))
+        site.type("node remove 4 --drain")
+        site.set_map(groups=((1, 2, 3),), hosts=(1, 2, 3))
+        assert "there is no node 4" in site.type("node remove 4 --drain").err
+        assert site.unfinished() == []
+
+    def test_the_removal_of_a_host_ends_its_unfinished_work(self, site, monkeypatch):
+        site.enter("degraded")
+        site.sheepctl.put(f"{KEYS.work}leave/host1", WorkRecord("host1", command="leave").encode())
+        monkeypatch.setattr(guard, "perform", AsyncMock())
+        assert site.type("host remove host1 --yes").code == 0
+        assert site.unfinished() == []
 
     def test_a_reset_keeps_what_sheepfs_did_not_write(self, site):
         exports = f"var/lib/sheepfs-metadata/{CLUSTER}"
@@ -540,5 +576,6 @@ class TestOnOneHost:
         files, *_ = site.state()
         assert site.type(f"drive add {drive}").code != 0
         if ending is KeyboardInterrupt:
+            assert site.unfinished() == [f"sheepctl drive add {drive}"]
             assert site.type(f"drive remove {drive}").code == 0
-        assert site.state()[0] == files
+        assert (site.state()[0], site.unfinished()) == (files, [])

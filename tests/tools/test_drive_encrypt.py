@@ -20,7 +20,7 @@ from e2e.soak import slow
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepctl.commands import drive_encrypt
+from sheepctl.commands import drive_changes, drive_encrypt
 from sheepctl.setup import (
     crypttab,
     departure,
@@ -218,6 +218,10 @@ class Site:
     def mount_table(self, *_):
         return [mountinfo.Mount(p, 0, "/", "ext4", False, str(self.device)) for p in self.mounts]
 
+    @property
+    def turn(self):
+        return TurnRecord.decode(self.sheepctl.server.keys[KEYS.restart_turn].value)
+
     def assert_converted(self):
         assert (self.header.subsystem, self.running, self.mounts) == ("", 9, [self.place])
         assert PLAIN_DATA not in self.device.read_bytes()
@@ -278,9 +282,9 @@ def encryption_stand_ins(site, root):
 def command_stand_ins(site, root):
     """Replace what the command asks of the administrator and of the other nodes."""
 
-    async def end(turn):
+    async def end(turn, *failure):
         if not site.is_dead:
-            await END_TURN(turn)
+            await END_TURN(turn, *failure)
 
     return {
         Session: {"ask": site.ask},
@@ -423,11 +427,11 @@ def test_damage_that_shows_while_the_drive_is_filled_is_no_success(site, sheepct
     assert (done.code, "2 corrupt blocks" in done.err) == (1, True)
 
 
-def test_a_refill_that_is_stuck_frees_the_turn(site, sheepctl, monkeypatch):
+def test_a_refill_that_is_stuck_stays_unfinished(site, sheepctl, monkeypatch):
     monkeypatch.setattr(drive_encrypt, "NO_PROGRESS_S", 0)
     drive_encrypt.copy_to_drives.side_effect = lambda _: site.set_state(9, NodeState.RECOVERING)
     assert "node 9 is recovering, and nothing" in sheepctl("drive encrypt 3 --yes").err
-    assert KEYS.restart_turn not in sheepctl.server.keys
+    assert "node 9 is recovering" in site.turn.failure
 
 
 def test_a_conversion_that_was_left_unfinished_on_another_host_comes_first(site):
@@ -463,6 +467,19 @@ def test_ctrl_c_ends_the_overwriting_at_once(site, sheepctl, monkeypatch):
     monkeypatch.setattr(trio.from_thread, "check_cancelled", Mock(side_effect=KeyboardInterrupt))
     assert sheepctl("drive encrypt 3 --yes").code == 130
     assert site.header.subsystem == encrypted_drives.UNWIPED
+
+
+@pytest.mark.parametrize("line", ["drive remove 3 --yes", "drive add DEVICE --yes"])
+def test_other_uses_of_a_half_converted_drive_end_its_conversion(site, sheepctl, monkeypatch, line):
+    with monkeypatch.context() as patch:
+        patch.setattr(encrypted_drives, "overwrite", Mock(side_effect=KeyboardInterrupt))
+        assert sheepctl("drive encrypt 3 --yes").code == 130
+    assert "`sheepctl drive encrypt 3` on host3" in " ".join(sheepctl("cluster status").out.split())
+    monkeypatch.setattr(Path, "is_block_device", lambda path: path == site.device)
+    for name in "check_storage_host", "read_encryption", "try_to_seal":
+        monkeypatch.setattr(drive_changes, name, getattr(drive_encrypt, name))
+    sheepctl.good(line.replace("DEVICE", str(site.device)))
+    assert not [key for key in sheepctl.server.keys if key.startswith(KEYS.reserved)]
 
 
 def test_only_a_working_drive_with_nothing_else_on_it_is_erased(site):
@@ -538,7 +555,7 @@ def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
     monkeypatch.setattr(encrypted_drives, "overwrite", overwrite := Mock())
     planned = trio.run(plan)
     (encrypt,) = new_drive.before_mount(site.device, planned, Encryption(True))
-    encrypt.do()
+    trio.run(encrypt.do)
     assert ("old plain data may remain" in planned.notes[0]) == is_sampled
     assert (site.header.subsystem == encrypted_drives.SAMPLED) == is_sampled
     assert overwrite.called != is_sampled
@@ -577,8 +594,8 @@ def test_a_second_run_finishes_after_each_change(make_site, sheepctl, hosts, is_
         if (done := sheepctl("drive encrypt 3 --yes")).code == 0:
             break
         assert done.code == 130, done
+        assert site.turn.command_line == "sheepctl drive encrypt 3"
         if not is_killed:
-            assert KEYS.restart_turn not in sheepctl.server.keys
             assert 3 not in site.nodes or site.running == 3
         site.changes_left = -1
         sheepctl.good("drive encrypt 3 --yes")

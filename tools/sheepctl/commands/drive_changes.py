@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import socket
 from argparse import Namespace
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,21 +23,24 @@ from sheepctl.output import say
 from sheepctl.setup import host_disks, host_plan
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasure
+from sheepctl.setup.drive_conversion import header_uuid
 from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
-from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck
+from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck, recording
 from sheepctl.setup.known_cluster import removed_nodes
 from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
+from sheepctl.setup.node_work import forget_nodes, node_subject, place_subject
 from sheepctl.setup.proof import ACCEPT_LOSS, Proof
 from sheepctl.setup.restored_host import continue_restore
 from sheepctl.setup.steps import Step, exclusively
 from sheepctl.setup.stopped_drive import proof_if_stopped
+from sheepctl.setup.unfinished import forget
 from sheepfs.api.analysis.drives import FAILED
 from sheepfs.api.classes import set_node_class
 from sheepfs.api.nodes import POLL_S, NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import NodeRecord
 from sheepfs.identity.roles import Role
@@ -51,19 +55,32 @@ async def drive_add(arguments: Namespace) -> int:
     check_storage_host(arguments)
     async with open_session(arguments) as session:
         encryption = await read_encryption(session, arguments.disk)
-        with exclusively():
-            former = node_on(arguments.disk, session.config.cluster)
-            await guarded(arguments, partial(_plan_addition, session, arguments, encryption))
-        if not arguments.dry_run:
-            await _admit(session, arguments, former)
-            if (await session.cluster_map()).restore:
-                await continue_restore(arguments)
+        async with AsyncExitStack() as record:
+            with exclusively():
+                former = node_on(arguments.disk, session.config.cluster)
+                planner = partial(_plan_addition, session, arguments, encryption)
+                (plan,) = await approve(arguments, planner)
+                subject = place_subject(host_disks.place_for(arguments.disk))
+                work = await record.enter_async_context(
+                    recording(arguments, session, "drive add", _new_drive_words(arguments), subject)
+                )
+                try:
+                    await _add(session, arguments, plan)
+                except (SheepError, OSError):
+                    if work:  # The attempt is undone, so nothing is left to finish.
+                        with suppress(SheepError):
+                            await work.end()
+                    raise
+            if not arguments.dry_run:
+                await _admit(session, arguments, former)
+        if not arguments.dry_run and (await session.cluster_map()).restore:
+            await continue_restore(arguments)
     return 0
 
 
 async def drive_replace(arguments: Namespace) -> int:
     check_storage_host(arguments)
-    async with open_session(arguments) as session:
+    async with open_session(arguments) as session, AsyncExitStack() as record:
         old = await find_node(session, arguments.drive)
         encryption = await read_encryption(session, arguments.disk)
         # The lock ends before the data moves, which takes hours.
@@ -74,13 +91,17 @@ async def drive_replace(arguments: Namespace) -> int:
                 partial(_plan_addition, session, arguments, encryption, old.id),
                 partial(plan_removal, session, arguments, old, arguments.disk),
             )
-            await execute(arguments, addition)
+            words = [old.id, *_new_drive_words(arguments)]
+            await record.enter_async_context(
+                recording(arguments, session, "drive replace", words, node_subject(old.id))
+            )
+            await _add(session, arguments, addition)
         if not arguments.dry_run:
             new = await _admit(session, arguments, former)
             _compare_classes(await session.cluster_map(), old.id, new)
             # Only now does the cluster know the new drive's room and class.
             recheck(removal, await plan_removal(session, arguments, old), f"node {old.id} stays")
-        await execute(arguments, removal)
+        await _remove(session, arguments, old, removal)
     return _report_removal(arguments, old)
 
 
@@ -94,9 +115,43 @@ async def drive_remove(arguments: Namespace) -> int:
                 raise
             with exclusively():
                 await guarded(arguments, partial(_plan_cleanup, place))
+            if not arguments.dry_run:
+                await forget(session, subjects=[place_subject(place)])
             return 0
-        await guarded(arguments, partial(plan_removal, session, arguments, old))
+        (plan,) = await approve(arguments, partial(plan_removal, session, arguments, old))
+        async with recording(arguments, session, "drive remove", [old.id], node_subject(old.id)):
+            await _remove(session, arguments, old, plan)
     return _report_removal(arguments, old)
+
+
+def _new_drive_words(arguments: Namespace) -> list[object]:
+    """Return the arguments that describe the new drive, for the command that resumes this one."""
+    device_class = ["--class", arguments.device_class] if arguments.device_class else []
+    return [arguments.disk.absolute(), *device_class]
+
+
+async def _add(session: Session, arguments: Namespace, plan: Plan) -> None:
+    """Carry out an addition. It takes over from earlier work on what the drive had."""
+    if arguments.dry_run:
+        await execute(arguments, plan)
+        return
+    await forget(session, subjects=[place_subject(host_disks.place_for(arguments.disk))])
+    if plan.erases and (header := host_plan.header_of(arguments.disk)):
+        # Now, because the header that names a conversion is about to be replaced.
+        places = await read_places(session.catalog.records)
+        await forget_nodes(session, [n.id for n in places if str(header_uuid(n)) == header.uuid])
+    await execute(arguments, plan)
+    await forget_nodes(session, [erasure.node for erasure in plan.erases if erasure.node])
+
+
+async def _remove(session: Session, arguments: Namespace, old: NodeRecord, plan: Plan) -> None:
+    """Carry out a removal, which makes all other work on that drive needless."""
+    place = await own_place(session, old)
+    await execute(arguments, plan)
+    if not arguments.dry_run:
+        await forget_nodes(session, [old.id])
+        if place:
+            await forget(session, subjects=[place_subject(place)])
 
 
 def check_storage_host(arguments: Namespace) -> None:
@@ -255,8 +310,8 @@ async def _plan_node(view: ClusterView, arguments: Namespace, node: int) -> Plan
     """Return the cluster's part in the removal of a drive."""
     plan, hints = await view.plan_removal([node]), []
     accept_loss = has_flag(arguments, "accept_loss")
-    forget = partial(remove, view.session, node, accept_loss=accept_loss)
-    steps = [Step(f"remove node {node}", forget)]
+    give_up = partial(remove, view.session, node, accept_loss=accept_loss)
+    steps = [Step(f"remove node {node}", give_up)]
     effect = "The node is down, so its data has one copy fewer until other drives have rebuilt it."
     if view.up([node]):
         drain = partial(_drain, view.session, node)

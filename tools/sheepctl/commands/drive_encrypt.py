@@ -7,7 +7,7 @@ Always holds:
   redundancy since then is verified before the node is removed, and before its drive is erased.
 - A node is stopped or removed only if the cluster was found well after this command took the turn.
 - The turn is that of `sheepctl host restart`, so no other host restarts or converts meanwhile. It
-  ends with the command, or TURN_S after the command was killed.
+  is also the record of unfinished work: after a failure or a kill, it stays until a run succeeds.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from sheepctl.setup.guard import Plan, approve, execute
 from sheepctl.setup.known_cluster import removed_nodes
 from sheepctl.setup.metadata_copies import copy_to_drives
 from sheepctl.setup.new_drive import plan_encryption, unsaved_key_warning
+from sheepctl.setup.node_work import node_subject
 from sheepctl.setup.proof import Proof
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
@@ -50,7 +51,7 @@ from sheepfs.api.classes import set_node_class
 from sheepfs.api.nodes import NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import NodeRecord, NodeWish
 from sheepfs.core.security_records import PLAIN
@@ -58,18 +59,15 @@ from sheepfs.feedback import steps as counted
 from sheepfs.metadata.node_places import read_places
 from sheepfs.metadata.node_racks import change_racks
 from sheepfs.metadata.store import NO_ANSWER
-from sheepfs.tasks import plain_errors
 
 LOCK = Path("/run/sheepctl-encrypt.lock")
-TURN_S = 60.0
 POLL_S = 2.0
 STEADY_S = 5.0
 """How long the cluster must stay well at the end. Health may take this long to notice (I20)."""
 VOTED_OUT_S = 120.0
 NO_PROGRESS_S = 3600.0
-"""The wait for the new node's data ends after so long without progress, and frees the turn."""
+"""The wait for the new node's data ends after so long without progress."""
 NOTE_EVERY_S = 60.0
-LAST_WORD_S = 10.0
 _SEE_STATUS = "See `sheepctl cluster status`"
 
 
@@ -125,8 +123,10 @@ class Conversion:
     ) -> None:
         self._session, self._arguments = session, arguments
         self._old, self._encryption = old, encryption
-        self._turn = Turn(session, old.host, f"node {old.id}", TURN_S, command="drive encrypt")
-        self._has_turn = trio.Event()
+        subject = node_subject(old.id)
+        self._turn = Turn(
+            session, old.host, subject, command="drive encrypt", arguments=[old.id], subject=subject
+        )
         self._proof = Proof(session, [old.id], "encrypt", "The drive is not erased")
         self.new_node: int | None = None
 
@@ -240,33 +240,17 @@ class Conversion:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Renew the turn once a step has taken it, and free it at the end. Raises SheepError."""
-        with lock_file(LOCK) as lock, plain_errors():
+        """Keep the turn once a step has taken it, and free it on success. Raises SheepError."""
+        with lock_file(LOCK) as lock:
             if not try_to_lock(lock):
                 raise TerminalError("`sheepctl drive encrypt` is running on this host already")
-            try:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._renew_turn)
-                    yield
-                    nursery.cancel_scope.cancel()
-            finally:
-                with trio.move_on_after(LAST_WORD_S, shield=True), suppress(SheepError):
-                    await self._turn.end()
+            async with self._turn.running():
+                yield
 
     async def _keep_turn(self) -> None:
         if not await self._turn.take():
             holder = await self._turn.holder()
             raise TerminalError(holder.unfinished if holder else "another host was quicker")
-        self._has_turn.set()
-
-    async def _renew_turn(self) -> None:
-        await self._has_turn.wait()
-        while True:
-            await trio.sleep(TURN_S / 4)
-            # Once the node is removed, going on is the quickest way back to all copies. Until
-            # then, `_wait_until_spare` checks the turn.
-            with suppress(SheepError):
-                await self._turn.take()
 
     async def _wait_until_spare(self) -> None:
         """Wait for the end of any recovery. Raises TerminalError if the node is needed."""
@@ -342,7 +326,7 @@ def _on_host(
     is_done: Callable[[], bool] = lambda: False,
     check: Callable[[], Awaitable[None]] | None = None,
 ) -> Step:
-    """Return a step that changes this host. It runs in a thread, so that the turn is renewed.
+    """Return a step that changes this host. It runs in a thread, so that the lease is renewed.
 
     `check` may raise. It is called under the host's lock, because the wait for that can be long.
     """

@@ -24,6 +24,7 @@ from sheepctl.setup.enrollment import certificates_of, revoke_host
 from sheepctl.setup.guard import Plan, guarded, has_flag
 from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.known_cluster import with_current_members
+from sheepctl.setup.node_work import forget_nodes
 from sheepctl.setup.steps import Step, missing_programs
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.client import Client, open_client
@@ -63,6 +64,8 @@ async def host_remove(arguments: Namespace) -> int:
     async with open_client(where) as client:
         remains = await _find(client.session, arguments.host)
         await guarded(arguments, partial(_plan, client, where, arguments))
+        if not arguments.dry_run:
+            await forget_nodes(client.session, remains.host.nodes, remains.host.name)
         can_invite = TCP.identity and await client.session.store.get(client.session.keys.authority)
     if arguments.dry_run:
         return 0

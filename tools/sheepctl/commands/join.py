@@ -48,6 +48,7 @@ from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, pro
 from sheepctl.setup.sealing import take_key
 from sheepctl.setup.steps import Step
 from sheepctl.setup.token import Token
+from sheepctl.setup.unfinished import Work, work_record
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.text import printable
 from sheepfs.core.errors import SheepError, UsageError
@@ -162,6 +163,10 @@ async def _finish(token: Token, plan: HostPlan, cluster: KnownCluster, node: int
     if resumes:
         await restored_host.update_addresses(plan)
     await take_key(token, IDENTITY)
+    async with open_session(plan) as session:
+        # Joining again is how an operator cancels an interrupted `leave`.
+        if await (leaving := Work(session, work_record("leave"))).holder():
+            await leaving.end()
     await seal_after_setup(plan)
     if plan.is_restoring:
         restored_host.start_services()

@@ -9,9 +9,10 @@ Always holds:
 from __future__ import annotations
 
 import os
+import socket
 from argparse import Namespace
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -27,12 +28,13 @@ from sheepctl.setup.departure import (
 )
 from sheepctl.setup.drive_content import node_on
 from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
-from sheepctl.setup.guard import Erasure, Plan, Planner, guarded, has_flag
+from sheepctl.setup.guard import Erasure, Plan, Planner, approve, execute, has_flag, recording
 from sheepctl.setup.host_disks import has_drives
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_plan import IDENTITY, has_node, own_address
 from sheepctl.setup.known_cluster import removed_nodes, with_current_members
 from sheepctl.setup.node_files import RELEASED
+from sheepctl.setup.node_work import forget_nodes
 from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step
 from sheepfs.api.analysis.decommission import objections
@@ -45,6 +47,8 @@ from sheepfs.api.text import quoted
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
 from sheepfs.metadata.etcd import DeniedError
+
+_REVOKE = "this host's certificate is revoked"
 
 
 async def leave(arguments: Namespace) -> int:
@@ -62,8 +66,15 @@ async def leave(arguments: Namespace) -> int:
     if await _is_revoked(arguments):
         say("this host's certificate is revoked: only local cleanup is left")
         return await _carry_out(arguments, _plan_revoked)
-    async with open_session(await with_current_members(arguments)) as session:
-        return await _carry_out(arguments, partial(_plan, session, arguments))
+    where = await with_current_members(arguments)
+    async with open_session(where) as session, AsyncExitStack() as record:
+
+        async def begin(plan: Plan) -> None:
+            # Without that step, the whole cluster ends, and nobody is left to read a record.
+            if any(step.what == _REVOKE for step in plan.steps):
+                await record.enter_async_context(recording(arguments, session, "leave"))
+
+        return await _carry_out(arguments, partial(_plan, session, arguments, record), begin)
 
 
 async def _is_revoked(arguments: Namespace) -> bool:
@@ -96,7 +107,9 @@ def _spare_etcd() -> list[Erasure]:
     return [replace(etcd_erasure(), is_harmless=True)] if HostEtcd.is_ours() else []
 
 
-async def _carry_out(arguments: Namespace, planner: Planner) -> int:
+async def _carry_out(
+    arguments: Namespace, planner: Planner, begin: Callable[[Plan], Awaitable[None]] | None = None
+) -> int:
     async def unless_disks_are_open() -> Plan:
         if programs := programs_with_disks():
             raise TerminalError(
@@ -105,7 +118,10 @@ async def _carry_out(arguments: Namespace, planner: Planner) -> int:
             )
         return await planner()
 
-    plan = await guarded(arguments, unless_disks_are_open)
+    (plan,) = await approve(arguments, unless_disks_are_open)
+    if begin:
+        await begin(plan)
+    await execute(arguments, plan)
     content = {"left": not arguments.dry_run, **plan.content()}
     if arguments.dry_run:
         return answer(arguments, content)
@@ -118,7 +134,7 @@ async def _carry_out(arguments: Namespace, planner: Planner) -> int:
     )
 
 
-async def _plan(session: Session, arguments: Namespace) -> Plan:
+async def _plan(session: Session, arguments: Namespace, record: AsyncExitStack) -> Plan:
     view = await ClusterView.read(session)
     me = _this_one(view.hosts)
     if view.hosts == [me] and await view.is_empty():
@@ -139,7 +155,7 @@ async def _plan(session: Session, arguments: Namespace) -> Plan:
     removed = await removed_nodes(session)
     return replace(
         plan,
-        steps=list(_in_order(view, me, removed, has_flag(arguments, "accept_loss"))),
+        steps=list(_in_order(view, me, removed, record, has_flag(arguments, "accept_loss"))),
         erases=_spare_etcd(),
         warnings=[f"Node {node} is down, so its copies are given up." for node in given_up],
         notes=[f"{me.name} will leave the cluster for good."],
@@ -155,14 +171,14 @@ def _this_one(hosts: Sequence[Host]) -> Host:
 
 
 def _in_order(
-    view: ClusterView, me: Host, removed: Collection[int], accept_loss: bool
+    view: ClusterView, me: Host, removed: Collection[int], record: AsyncExitStack, accept_loss: bool
 ) -> Iterator[Step]:
     session = view.session
     yield end_mounts()
     if me.nodes:
         yield Step("its data moves to other hosts", partial(empty, session, view.map, me.nodes))
-    if undrained := _undrained(view, me, removed):
-        yield Proof(session, undrained, "leave").step
+    if erasable := _erasable(view, me, removed):
+        yield Proof(session, erasable, "leave").step
     yield end_services()
     for node in me.nodes:
         forget = partial(remove, session, node, accept_loss=accept_loss)
@@ -171,14 +187,24 @@ def _in_order(
     if etcd := HostEtcd.here(IDENTITY):
         others = [each.hosts[0] for each in view.members if each.answers and not is_at(each, me)]
         yield Step("etcd goes on without this host", partial(etcd.leave, others))
-    yield Step("this host's certificate is revoked", partial(give_up_certificate, session))
+    yield Step(_REVOKE, partial(_revoke, session, me, record))
     yield forget_cluster()
 
 
-def _undrained(view: ClusterView, me: Host, removed: Collection[int]) -> list[int]:
-    """Return the stopped and removed nodes whose drives `host reset` could erase after `leave`."""
+async def _revoke(session: Session, me: Host, record: AsyncExitStack) -> None:
+    """End this host's records of unfinished work first: afterwards it cannot reach etcd."""
+    await forget_nodes(session, me.nodes, socket.gethostname())
+    await record.aclose()
+    await give_up_certificate(session)
+
+
+def _erasable(view: ClusterView, me: Host, removed: Collection[int]) -> list[int]:
+    """Return the nodes whose working drives `host reset` could erase after `leave`.
+
+    Those that run are included, because one may stop before its data has moved.
+    """
     failed = {node for node in me.nodes if view.drives[node].state in (FAILED, HANGING)}
-    candidates = {*me.nodes, *removed} - {*view.up(me.nodes), *failed}
+    candidates = {*me.nodes, *removed} - failed
     nodes = []
     for place in left_data() if candidates else ():
         with suppress(UsageError):  # It has failed, or is another cluster's.

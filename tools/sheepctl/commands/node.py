@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
 from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.guard import Plan, approve, execute, has_flag
+from sheepctl.setup.guard import Plan, approve, execute, has_flag, recording
+from sheepctl.setup.node_work import forget_nodes, node_subject
+from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step
 from sheepctl.setup.stopped_drive import proof_if_stopped
+from sheepctl.setup.unfinished import Work, forget, work_record
 from sheepctl.watch import watch
 from sheepfs.api.analysis.drives import removal_command
 from sheepfs.api.classes import AUTO, set_node_class
@@ -178,6 +182,8 @@ async def node_drain(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         if arguments.undo:
             found = await undrain(client, _ids(arguments.node))
+            # This is how an operator cancels a removal.
+            await forget(client.session, subjects=[node_subject(n) for n in found.groups_left])
         else:
             found = await drain(client, _ids(arguments.node), wait=arguments.wait)
     left, problem = found.groups_left, found.problem
@@ -200,22 +206,43 @@ async def node_drain(arguments: Namespace) -> int:
 
 async def node_remove(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
+        session, is_done = client.session, not has_flag(arguments, "dry_run")
+        if is_done:
+            await _end_finished_removals(session, _ids(arguments.node))
         nodes, _ = await known_nodes(client, _ids(arguments.node))
-        (plan,) = await approve(arguments, partial(_plan_removal, client.session, arguments))
-        is_done = not has_flag(arguments, "dry_run")
-        await execute(arguments, plan, is_quiet=is_done)
+        (plan,) = await approve(arguments, partial(_plan_removal, session, arguments))
+        takes_long = arguments.drain or any(isinstance(step.do, Proof) for step in plan.steps)
+        async with AsyncExitStack() as records:
+            # One for each node, because a later run can name only those that are left.
+            for node in nodes if takes_long else ():
+                words = [node, "--drain"] if arguments.drain else [node]
+                await records.enter_async_context(
+                    recording(arguments, session, "node remove", words, node_subject(node))
+                )
+            await execute(arguments, plan, is_quiet=is_done)
+            if is_done:
+                await forget_nodes(session, nodes)
     return answer(arguments, [{"node": node, "removed": is_done} for node in nodes])
+
+
+async def _end_finished_removals(session: Session, nodes: Sequence[int]) -> None:
+    """End the records of earlier runs that were interrupted after they had removed a node."""
+    members = (await session.cluster_map()).nodes
+    for node in nodes:
+        work = Work(session, work_record("node remove", subject=node_subject(node)))
+        if node not in members and await work.holder():
+            await work.end()
 
 
 async def _plan_removal(session: Session, arguments: Namespace) -> Plan:
     nodes, found = await known_nodes(session, _ids(arguments.node))
 
-    async def forget(node: int) -> None:
+    async def give_up(node: int) -> None:
         await remove(session, node, accept_loss=has_flag(arguments, "accept_loss"))
         if not arguments.json:
             print(f"node {node} is removed")
 
-    steps = [Step(f"remove node {node}", partial(forget, node)) for node in nodes]
+    steps = [Step(f"remove node {node}", partial(give_up, node)) for node in nodes]
     if arguments.drain:
         steps.insert(0, Step("move the data to other nodes", partial(empty, session, found, nodes)))
     view = await ClusterView.of_map(session, found)

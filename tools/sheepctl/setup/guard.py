@@ -11,27 +11,36 @@ Always holds:
   it then destroys more.
 - A plan that erases a node's data runs only with a `Proof` among its steps, which reads the copies
   that stay. --accept-loss leaves that step out.
+- Inside `recording`, health reports the command as unfinished if it fails or is killed.
 """
 
 from __future__ import annotations
 
+import inspect
 import sys
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, redirect_stdout
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, redirect_stdout
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import trio
 
 from sheepctl.output import confirm, say
 from sheepctl.setup.proof import Proof
 from sheepctl.setup.steps import Step, perform
+from sheepctl.setup.unfinished import Work, recorded
 from sheepfs.api.analysis.survival import Survival
+from sheepfs.api.session import Session
 from sheepfs.api.text import printable
 from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.units import format_size
 
 UNCHANGED = "nothing was changed"
+_IS_RECORDED = ContextVar("_IS_RECORDED", default=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +193,8 @@ async def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -
     """Run the steps of an approved plan, or list them in a dry run. Raises SheepError."""
     dry_run = has_flag(arguments, "dry_run")
     steps = _with_proofs(plan, has_flag(arguments, "accept_loss"))
+    if _IS_RECORDED.get():
+        steps = [step._replace(do=partial(_beside_the_loop, step.do)) for step in steps]
     with _for_people(arguments):
         try:
             await perform(steps, dry_run=dry_run, is_quiet=is_quiet)
@@ -191,6 +202,34 @@ async def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -
             if plan.undo and not dry_run:
                 _undo(plan.undo)
             raise
+
+
+@asynccontextmanager
+async def recording(
+    arguments: Namespace,
+    session: Session,
+    command: str,
+    words: Sequence[object] = (),
+    subject: str = "",
+) -> AsyncIterator[Work | None]:
+    """Like `unfinished.recorded`, around the `execute` of approved plans. None: it is a dry run."""
+    if has_flag(arguments, "dry_run"):
+        yield None
+        return
+    async with recorded(session, command, words, subject) as work:
+        token = _IS_RECORDED.set(True)
+        try:
+            yield work
+        finally:
+            _IS_RECORDED.reset(token)
+
+
+async def _beside_the_loop(do: Callable[[], object]) -> None:
+    """Do a step that may block in a thread. The loop must go on showing that the command runs."""
+    # In a list, because trio refuses a thread's result if that is a coroutine.
+    (result,) = await trio.to_thread.run_sync(lambda: [do()])
+    if inspect.isawaitable(result):
+        await result
 
 
 def _with_proofs(plan: Plan, accepts_loss: bool) -> Sequence[Step]:

@@ -16,6 +16,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import trio
+
 from sheepctl.output import say
 from sheepctl.setup import (
     config_files,
@@ -200,9 +202,15 @@ def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
         if not (header or host_plan.needs_format(drive) or host_plan.is_formatted(drive)):
             raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
         is_sampled = any(each.is_only_sampled for each in plan.erases)
-        encrypted_drives.encrypt(drive, header, encryption.keyring, trusts_samples=is_sampled)
+        encrypted_drives.encrypt(
+            drive,
+            header,
+            encryption.keyring,
+            check_cancelled=trio.from_thread.check_cancelled,
+            trusts_samples=is_sampled,
+        )
 
-    return [Step(f"encrypt {drive}", encrypt)]
+    return [Step(f"encrypt {drive}", partial(trio.to_thread.run_sync, encrypt))]
 
 
 def _other_files(drive: Path) -> list[str]:
