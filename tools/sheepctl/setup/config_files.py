@@ -141,14 +141,16 @@ def _try_to_replace(file: Path, old: os.stat_result, new: Path) -> bool:
     Returns False if the copy cannot get the file's attributes, or if the file is a mount point.
     """
     try:
-        os.chown(new, old.st_uid, old.st_gid)
+        os.chown(new, -1, old.st_gid)
         wanted = _attribute_names(file)
         for inherited in _attribute_names(new) - wanted:  # Such as the directory's default ACL.
             os.removexattr(new, inherited)
         for name in wanted:
             os.setxattr(new, name, os.getxattr(file, name))
-        # Last, because the group's bits would put an inherited ACL into effect.
+        # Only now, because the group's bits would put an inherited ACL into effect.
         new.chmod(stat.S_IMODE(old.st_mode))
+        # Last, because the upkeep's unit may give a file away, but not change another user's.
+        os.chown(new, old.st_uid, -1)
     except OSError:
         return False
     durable.sync(new)
