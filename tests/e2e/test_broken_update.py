@@ -110,6 +110,16 @@ def a_restart_by_hand_waits_for_the_successor(writer):
     assert not unfinished(host)
 
 
+def the_trial_of_an_older_program_leaves_the_mount_alone(host):
+    """It ignores the variable, as after a downgrade. `timeout` spares the wait for its end."""
+    before, drop_in = show(host, "MainPID", MOUNT), f"/run/systemd/system/{MOUNT}.service.d"
+    older = "timeout 15 env -u SHEEPFS_TRIAL sheepfs %f -f --replace"
+    host.type(f"mkdir {drop_in}")
+    host.type(f"echo -e '[Service]\\nExecStart=\\nExecStart={older}' >{drop_in}/older.conf")
+    typed(host, "systemctl daemon-reload; ! sheepctl host restart --all 2>&1")
+    assert show(host, "MainPID", MOUNT) == before
+
+
 def a_broken_node_is_not_restarted(host):
     before = show(host, "MainPID", NODE)
     host.type(f"echo 'import a_missing_module' | tee {SOURCE}/storaged/wiring.py")
@@ -132,6 +142,7 @@ def test_no_guest_stops_and_a_mended_package_finishes_the_upgrade(hosts):
     all_guests_commit()
     a_restart_by_hand_waits_for_the_successor(writers[0])
     a_broken_node_is_not_restarted(hosts[1])
+    the_trial_of_an_older_program_leaves_the_mount_alone(hosts[2])
     all_guests_commit()
     for writer in writers:
         writer.system.type(f"systemctl restart {GUESTS}")

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import time
+import traceback
 from argparse import Namespace
 from contextlib import nullcontext
 from functools import partial
@@ -107,6 +108,13 @@ def test_a_trial_has_the_service_of_the_unit_and_its_drop_ins_but_no_dependencie
     trial = trial_start.trial_unit(MOUNT.unit, unit + drop_in)
     assert "[Service]\nExecStart=a\nExecStart=\nExecStart=b\n" in trial
     assert not [word for word in ("Before", "WantedBy", "OnFailure") if word in trial]
+
+
+def test_the_cause_of_a_failed_trial_is_found_in_a_group_of_exceptions(tmp_path, monkeypatch):
+    monkeypatch.setattr(trial_start, "OUTPUT", tmp_path / "output")
+    group = ExceptionGroup("tasks", [ExceptionGroup("inner", [KeyError("x")])])
+    trial_start.OUTPUT.write_text("".join(traceback.format_exception(group)))
+    assert trial_start._last_output() == "KeyError: 'x'"
 
 
 async def test_a_monitor_waits_for_apt_and_checks_that_its_services_stay_up(

@@ -93,8 +93,9 @@ def trial_unit(unit: str, definition: str) -> str:
 def _last_output() -> str:
     """Return the trial's last line. A traceback and an error message both end with the cause."""
     with suppress(OSError):
-        lines = OUTPUT.read_text(errors="replace").strip().splitlines()
-        return printable(lines[-1].strip()) if lines else ""
+        # Python draws a frame around the traceback of a group of exceptions.
+        lines = [line.strip(" |+-") for line in OUTPUT.read_text(errors="replace").splitlines()]
+        return printable(next(filter(None, reversed(lines)), ""))
     return ""
 
 
