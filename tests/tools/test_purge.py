@@ -1,6 +1,7 @@
 """A purge of the package keeps the metadata, unless it has seen other members of etcd go on."""
 
 import os
+import re
 import subprocess
 import tarfile
 from pathlib import Path
@@ -50,3 +51,21 @@ def test_they_stay_in_place_if_no_archive_can_be_written(root):
     (root / "var/backups").touch()
     assert "are kept" in purge(root)
     assert all((root / name).exists() for name in FILES)
+
+
+@pytest.mark.parametrize("script", [POSTRM, POSTRM.with_suffix(".postinst")], ids=["rm", "inst"])
+@pytest.mark.parametrize(
+    ("change", "new"), [("/ours/d", "theirs\n"), ("$a more", "ours\ntheirs\nmore\n")]
+)
+@pytest.mark.parametrize("killed_at", ["dd", "truncate", "nothing"])
+def test_a_kill_leaves_a_hard_linked_file_old_or_new(tmp_path, script, change, new, killed_at):
+    (file := tmp_path / "fstab").write_text(old := "ours\ntheirs\n")
+    os.link(file, link := tmp_path / "link")
+    functions = re.findall(r"(?ms)^(?:pad|edit)\(\) .*?^[})]$", script.read_text())
+    program = "\n".join([*functions, f"{killed_at}() {{ exit 9; }}", 'edit "$@"'])
+    ended = subprocess.run(["sh", "-c", program, "sh", file, change], check=False)
+    if killed_at == "nothing":
+        assert (ended.returncode, link.read_text()) == (0, new)
+    else:
+        expected = old if killed_at == "dd" else new
+        assert (ended.returncode, link.read_text().split()) == (9, expected.split())
