@@ -117,6 +117,17 @@ async def test_health_waits_for_an_older_host_and_for_each_target(host, tmp_path
     assert [*await host.warnings()] == ["drives"]
 
 
+async def test_health_waits_for_a_target_that_never_had_a_proof(host, tmp_path):
+    await targets.add(host.client(), "nas", str(tmp_path / "nas"), str(tmp_path / "nas.key"))
+    (tmp_path / "nas").rename(tmp_path / "away")
+    await metadata_copies.back_up_everywhere(host.client(), "", to_targets=False)
+    await host.rotate()
+    assert "target nas" in (await host.warnings())["targets"]
+    (tmp_path / "away").rename(tmp_path / "nas")
+    await metadata_copies.back_up_everywhere(host.client(), "")
+    assert not await host.warnings()
+
+
 async def test_a_surprise_on_one_drive_stops_no_other(host, monkeypatch):
     def on_drive(place, cluster):
         assert place != host.drives[0], "a surprise"

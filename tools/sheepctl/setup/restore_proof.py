@@ -103,19 +103,25 @@ async def record(
 
 
 async def expect_proofs(session: Session) -> None:
-    """Before the key is replaced, have health wait also for the drives that never had a proof.
+    """Before the key is replaced, have health wait also for the copies that never had a proof.
 
-    Those are on hosts that run an older release, or that have been off since the upgrade.
+    Those are on drives and targets that only an older release writes to, or that have been out of
+    reach since the upgrade.
     """
     if not (await EXPORTS.get(session)).since:
         return
     # A node that was started by hand gets no copies.
     nodes = [str(place.id) for place in await session.catalog.places.all() if place.unit]
+    prefix = session.keys.backup_targets
+    stored, _ = await session.store.list(prefix)
+    names = [each.key.removeprefix(prefix) for each in stored]
     path = session.keys.setting(ENCRYPTION.name)
 
     async def decide(draft: Draft) -> None:
         old = await draft.get(path, EncryptionRecord) or EncryptionRecord()
-        if (drives := dict.fromkeys(nodes, "") | old.drive_copies) != old.drive_copies:
-            draft.put(path, replace(old, drive_copies=drives))
+        drives = dict.fromkeys(nodes, "") | old.drive_copies
+        targets = dict.fromkeys(names, "") | old.target_copies
+        if (new := replace(old, drive_copies=drives, target_copies=targets)) != old:
+            draft.put(path, new)
 
     await session.catalog.records.commit(decide)
