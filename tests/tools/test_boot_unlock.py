@@ -135,6 +135,23 @@ async def test_an_administrators_line_is_never_changed(session, monkeypatch, res
     assert crypttab.CRYPTTAB.read_text() == line
 
 
+@gate_cases("pulled stick", "implied")
+@pytest.mark.parametrize("source", ["pulled stick", "implied", "implied and gone"])
+async def test_a_key_that_was_moved_away_is_not_written_back(
+    session, tmp_path, monkeypatch, source
+):
+    monkeypatch.setattr(crypttab, "KEY_DIRECTORIES", (tmp_path / "etc-keys", tmp_path))
+    file = drive_keys.key_file(UUID)
+    edit(str(file), str(tmp_path / "stick/key") if source == "pulled stick" else "none")(file)
+    before = crypttab.CRYPTTAB.read_text()
+    file.unlink()
+    if source == "implied":
+        (tmp_path / f"{NAME}.key").write_bytes(DRIVE_KEY)
+    await drive_sealing.check_boot(session)
+    assert bool(await findings(session)) == (source != "implied")
+    assert (file.exists(), crypttab.CRYPTTAB.read_text()) == (False, before)
+
+
 async def test_a_drive_that_hangs_or_surprises_stops_no_other(session, site, monkeypatch):  # noqa: F811
     def misbehave(device, place, *_):
         if place.id == 1:

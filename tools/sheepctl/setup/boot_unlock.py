@@ -4,12 +4,13 @@ The proof takes the boot's path: systemd's generator, the mapping's line in cryp
 that this line names, and the header's key slots. It writes nothing.
 
 Always holds: only sheepctl's own key file and line are mended, and only with a key that the drive
-has accepted.
+has accepted. Nothing is changed once the administrator keeps the key elsewhere.
 Source: crypttab(5).
 """
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from sheepctl.setup import config_files, crypttab, drive_keys, encrypted_drives, host_plan, luks
@@ -98,7 +99,11 @@ def _problem(device: Path, header: luks.Header, name: str) -> str:
     # sheepctl makes one slot, with a key that nobody can type. Any other is the administrator's.
     has_other_slot = len(header.slots) > 1 or name != encrypted_drives.name_of(header)
     has_other_source = "headless" not in entry.options or _KEY_DEVICES.intersection(entry.options)
-    return "" if has_other_slot and has_other_source else f"{its_line} names no key file"
+    if has_other_slot and has_other_source:
+        return ""
+    if implied := crypttab.implied_key_file(name):
+        return _key_problem(device, header, implied, entry)
+    return f"{its_line} names no key file"
 
 
 def _names_drive(source: str, device: Path, header: luks.Header) -> bool:
@@ -135,6 +140,23 @@ def _key_problem(device: Path, header: luks.Header, file: Path, entry: crypttab.
     return "" if luks.accepts(device, key, slot) else f"its key file {file} does not open it"
 
 
+def _is_key_kept_elsewhere(header: luks.Header, name: str) -> bool:
+    """Return whether the administrator has chosen another source for a drive's key.
+
+    That source may be there only during the boot. The key must not return to the system drive.
+    """
+    has_own_file = os.path.lexists(drive_keys.key_file(header.uuid))
+    for entry in crypttab.entries():
+        if entry.name != name and header.uuid not in entry.source:
+            continue
+        file = entry.key_file or crypttab.implied_key_file(entry.name)
+        if file and file.parent != drive_keys.KEYS:
+            return True
+        if not file and not has_own_file:
+            return True
+    return False
+
+
 def _mend(device: Path, header: luks.Header, name: str, node: int, problem: str) -> None:
     """Raises StaysLockedError unless the proof succeeds afterwards."""
     if not header.slots:
@@ -144,7 +166,7 @@ def _mend(device: Path, header: luks.Header, name: str, node: int, problem: str)
     except drive_keys.LockedError as error:
         raise StaysLockedError(f"{problem}. {error}", move_data_away(node)) from error
     own_file = drive_keys.key_file(header.uuid)
-    if name != encrypted_drives.name_of(header):
+    if name != encrypted_drives.name_of(header) or _is_key_kept_elsewhere(header, name):
         remedy = (
             f"mend that, and {_UPKEEP}. If its key file is lost, `sheepctl drive open"
             f" {quoted(device)} --key FILE` writes the key to {own_file}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -9,6 +10,8 @@ from typing import NamedTuple
 from sheepctl.setup import config_files
 
 CRYPTTAB = Path("/etc/crypttab")
+KEY_DIRECTORIES = (Path("/etc/cryptsetup-keys.d"), Path("/run/cryptsetup-keys.d"))
+"""Where the boot looks for NAME.key if a line names no key file."""
 OPTIONS = "luks,nofail,headless=true,discard"
 """The boot waits neither for a dead drive, nor for a passphrase if the key file is wrong."""
 
@@ -38,6 +41,12 @@ def _entry(name: str, source: str, key: str = "none", options: str = "") -> Entr
     pairs = (option.partition("=") for option in options.split(","))
     key_file = Path(key) if key.startswith("/") else None
     return Entry(name, source, key_file, {option: value for option, _, value in pairs})
+
+
+def implied_key_file(name: str) -> Path | None:
+    """Return the key file that the boot finds for a mapping whose line names none."""
+    files = (directory / f"{name}.key" for directory in KEY_DIRECTORIES)
+    return next(filter(os.path.lexists, files), None)
 
 
 def line_of(uuid: str) -> Line | None:
