@@ -33,6 +33,7 @@ from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, Encryption
 from sheepctl.setup.guard import Erasure, Plan
 from sheepctl.setup.proof import OpenSession, Proof
 from sheepctl.setup.steps import Step
+from sheepfs.api.analysis.files import all_files
 from sheepfs.api.session import Session
 from sheepfs.api.text import some_of
 from sheepfs.core.clustermap import NodeState
@@ -104,7 +105,10 @@ async def lacks_copies(session: Session) -> bool:
     """Return whether a rebuild may be waiting for a new drive. Raises SheepError."""
     found = await session.cluster_map()
     up = [node.id for node in found.nodes.values() if node.state is not NodeState.DOWN]
-    return groups_short_of_copies(found, up) > 0
+    if not groups_short_of_copies(found, up):
+        return False
+    # A new cluster with fewer hosts than copies has nothing to rebuild.
+    return bool(found.restore or await all_files(session.catalog))
 
 
 def _looks_blank(drive: Path) -> bool:
