@@ -40,6 +40,7 @@ from sheepfs import mountinfo
 from sheepfs.api.last_copies import LastCopies, UnverifiedError
 from sheepfs.api.session import Address, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import NodeRecord, NodeWish
@@ -417,6 +418,24 @@ def test_the_drive_is_kept_if_other_copies_cannot_be_verified(site, sheepctl, mo
     assert "rotted. The drive is not erased" in sheepctl("drive encrypt 3 --yes").err
     assert site.files == site.superblock_of(3)
     assert site.running == (0 if passing == 2 else 3)
+    assert (KEYS.restart_turn in sheepctl.server.keys) == (passing == 2)
+
+
+def test_a_run_that_has_changed_nothing_frees_the_turn(site, sheepctl, monkeypatch):
+    monkeypatch.setattr(LastCopies, "verify", AsyncMock(side_effect=KeyboardInterrupt))
+    assert sheepctl("drive encrypt 3 --yes").code == 130
+    assert KEYS.restart_turn not in sheepctl.server.keys
+
+
+def test_a_refusal_frees_the_turn_of_a_killed_run_that_had_changed_nothing(site, sheepctl):
+    killed = TurnRecord("host3", machine="node 3", command="drive encrypt")
+    site.put(KEYS.restart_turn, killed.encode())
+    site.set_state(2, NodeState.DOWN)
+    site.refusal("drive encrypt 3 --dry-run")
+    with steps.exclusively(drive_encrypt.LOCK):
+        site.refusal()
+    assert "has the state down" in sheepctl("drive encrypt 3 --yes").err
+    assert KEYS.restart_turn not in sheepctl.server.keys
 
 
 def test_damage_that_shows_while_the_drive_is_filled_is_no_success(site, sheepctl):
@@ -469,8 +488,8 @@ def test_ctrl_c_ends_the_overwriting_at_once(site, sheepctl, monkeypatch):
     assert site.header.subsystem == encrypted_drives.UNWIPED
 
 
-@pytest.mark.parametrize("line", ["drive remove 3 --yes", "drive add DEVICE --yes"])
-def test_other_uses_of_a_half_converted_drive_end_its_conversion(site, sheepctl, monkeypatch, line):
+@pytest.fixture
+def _half_converted(site, sheepctl, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(encrypted_drives, "overwrite", Mock(side_effect=KeyboardInterrupt))
         assert sheepctl("drive encrypt 3 --yes").code == 130
@@ -478,6 +497,19 @@ def test_other_uses_of_a_half_converted_drive_end_its_conversion(site, sheepctl,
     monkeypatch.setattr(Path, "is_block_device", lambda path: path == site.device)
     for name in "check_storage_host", "read_encryption", "try_to_seal":
         monkeypatch.setattr(drive_changes, name, getattr(drive_encrypt, name))
+
+
+@pytest.mark.usefixtures("_half_converted")
+def test_a_failed_addition_does_not_forget_a_half_converted_drive(site, sheepctl, monkeypatch):
+    monkeypatch.setattr(encrypted_drives, "overwrite", Mock(side_effect=TerminalError("EIO")))
+    for _ in range(2):
+        assert "EIO" in sheepctl(f"drive add {site.device} --yes").err
+        assert "`sheepctl drive add " in " ".join(sheepctl("cluster status").out.split())
+
+
+@pytest.mark.usefixtures("_half_converted")
+@pytest.mark.parametrize("line", ["drive remove 3 --yes", "drive add DEVICE --yes"])
+def test_other_uses_of_a_half_converted_drive_end_its_conversion(site, sheepctl, line):
     sheepctl.good(line.replace("DEVICE", str(site.device)))
     assert not [key for key in sheepctl.server.keys if key.startswith(KEYS.reserved)]
 
@@ -532,11 +564,16 @@ def test_an_unsaved_cluster_key_is_named_before_and_after(site, sheepctl, monkey
 
 
 @pytest.mark.parametrize(
-    ("is_degraded", "content", "is_sampled"),
-    [(True, b"", True), (False, b"", False), (True, PLAIN_DATA, False)],
+    ("is_degraded", "has_disks", "content", "is_sampled"),
+    [
+        (True, True, b"", True),
+        (True, False, b"", False),
+        (False, True, b"", False),
+        (True, True, PLAIN_DATA, False),
+    ],
 )
 def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
-    site, sheepctl, monkeypatch, is_degraded, content, is_sampled
+    site, sheepctl, monkeypatch, is_degraded, has_disks, content, is_sampled
 ):
     async def plan():
         async with open_session(Address("etcd:1", "test")) as session:
@@ -545,6 +582,8 @@ def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
             site.device, site.place, CLUSTER, (), Encryption(True), is_urgent=is_urgent
         )
 
+    if has_disks:
+        trio.run(Catalog(FakeEtcd(sheepctl.server), KEYS).vdis.create, "vm.raw", 1 << 20, 3)
     site.set_state(3, NodeState.DOWN)
     del site.nodes[3]
     site.pools = {3 if is_degraded else 2: (1, 2)}
@@ -594,7 +633,11 @@ def test_a_second_run_finishes_after_each_change(make_site, sheepctl, hosts, is_
         if (done := sheepctl("drive encrypt 3 --yes")).code == 0:
             break
         assert done.code == 130, done
-        assert site.turn.command_line == "sheepctl drive encrypt 3"
+        is_as_before = site.running == 3 and KEYS.wish(3) not in sheepctl.server.keys
+        if is_as_before and not is_killed:
+            assert KEYS.restart_turn not in sheepctl.server.keys
+        else:
+            assert site.turn.command_line == "sheepctl drive encrypt 3"
         if not is_killed:
             assert 3 not in site.nodes or site.running == 3
         site.changes_left = -1

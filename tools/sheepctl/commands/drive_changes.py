@@ -20,7 +20,7 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import host_disks, host_plan
+from sheepctl.setup import encrypted_drives, host_disks, host_plan
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasure
 from sheepctl.setup.drive_conversion import header_uuid
@@ -64,12 +64,16 @@ async def drive_add(arguments: Namespace) -> int:
                 work = await record.enter_async_context(
                     recording(arguments, session, "drive add", _new_drive_words(arguments), subject)
                 )
+                was_half_encrypted = _is_half_encrypted(arguments.disk)
                 try:
                     await _add(session, arguments, plan)
                 except (SheepError, OSError):
-                    if work:  # The attempt is undone, so nothing is left to finish.
-                        with suppress(SheepError):
-                            await work.end()
+                    # The attempt is undone. But that undoes neither an earlier run, nor the start
+                    # of an encryption, for which this may be the only record by now.
+                    if work and not (work.is_resumed or was_half_encrypted):
+                        with suppress(SheepError, OSError):
+                            if not _is_half_encrypted(arguments.disk):
+                                await work.end()
                     raise
             if not arguments.dry_run:
                 await _admit(session, arguments, former)
@@ -122,6 +126,11 @@ async def drive_remove(arguments: Namespace) -> int:
         async with recording(arguments, session, "drive remove", [old.id], node_subject(old.id)):
             await _remove(session, arguments, old, plan)
     return _report_removal(arguments, old)
+
+
+def _is_half_encrypted(drive: Path) -> bool:
+    header = host_plan.header_of(drive)
+    return header is not None and encrypted_drives.is_unfinished(header)
 
 
 def _new_drive_words(arguments: Namespace) -> list[object]:

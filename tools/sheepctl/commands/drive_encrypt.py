@@ -8,6 +8,7 @@ Always holds:
 - A node is stopped or removed only if the cluster was found well after this command took the turn.
 - The turn is that of `sheepctl host restart`, so no other host restarts or converts meanwhile. It
   is also the record of unfinished work: after a failure or a kill, it stays until a run succeeds.
+  Only a run that fails while the old node serves as before frees it too.
 """
 
 from __future__ import annotations
@@ -45,13 +46,14 @@ from sheepctl.setup.proof import Proof
 from sheepctl.setup.restart_check import check_restart
 from sheepctl.setup.restart_turn import Turn
 from sheepctl.setup.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
+from sheepctl.setup.unfinished import LAST_WORD_S
 from sheepfs.api.analysis.drives import FAILED, HANGING
 from sheepfs.api.analysis.node_groups import holding
 from sheepfs.api.classes import set_node_class
 from sheepfs.api.nodes import NodeNotFoundError, empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import NodeRecord, NodeWish
 from sheepfs.core.security_records import PLAIN
@@ -84,7 +86,12 @@ async def drive_encrypt(arguments: Namespace) -> int:
             content = {"node": old.id, "new_node": old.id, **Plan().content()}
             return answer(arguments, content, f"The drive of node {old.id} is encrypted already.")
         conversion = Conversion(session, arguments, old, encryption)
-        (plan,) = await approve(arguments, conversion.plan)
+        try:
+            (plan,) = await approve(arguments, conversion.plan)
+        except SheepError:
+            if not arguments.dry_run:
+                await conversion.free_abandoned_turn()
+            raise
         if arguments.dry_run:
             await execute(arguments, plan)
             return answer(arguments, {"node": old.id, "new_node": None, **plan.content()})
@@ -245,7 +252,28 @@ class Conversion:
             if not try_to_lock(lock):
                 raise TerminalError("`sheepctl drive encrypt` is running on this host already")
             async with self._turn.running():
-                yield
+                try:
+                    yield
+                except BaseException:
+                    await self._free_turn_if_unchanged()
+                    raise
+
+    async def free_abandoned_turn(self) -> None:
+        """Free the turn of an earlier run that was killed before it had changed anything."""
+        with suppress(SheepError, OSError), lock_file(LOCK) as lock:
+            if try_to_lock(lock):
+                await self._free_turn_if_unchanged()
+
+    async def _free_turn_if_unchanged(self) -> None:
+        """The turn stays if it cannot be shown that the old node serves as before."""
+        session, node = self._session, self._old.id
+        with trio.move_on_after(LAST_WORD_S, shield=True), suppress(SheepError):
+            holder = await self._turn.holder()
+            if holder is None or not self._turn.is_mine(holder):
+                return
+            is_running = node in (await ClusterView.read(session)).running
+            if is_running and not (await _wish_of(session, node)).leaves:
+                await self._turn.end()
 
     async def _keep_turn(self) -> None:
         if not await self._turn.take():
