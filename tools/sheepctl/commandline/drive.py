@@ -116,7 +116,8 @@ AREA = Area(
         Needs `sheepctl cluster security --encrypt` first. The drive's node is removed,
         the drive is overwritten and encrypted, and it joins as a new node. If other
         drives have room, the data moves there first. Otherwise it has one copy fewer
-        meanwhile. The command ends when all copies are back, which can take hours.
+        meanwhile. Data that is then left with a single copy is read and verified
+        first. The command ends when all copies are back, which can take hours.
 
         It asks first. It refuses if another node is down or recovering, if another
         drive is being encrypted, or if a last copy would be lost. After Ctrl-C or a

@@ -88,7 +88,7 @@ AREA = Area(
         """,
         SEVERAL,
         flag("--drain", "move the data away first, and wait for that"),
-        flag("--accept-loss", "even if it may have the last shards of some cold data"),
+        flag("--accept-loss", "even if it may have the last good copy of some data"),
         flag("--dry-run", "show the steps, and change nothing", generation=2),
         YES,
     ),
