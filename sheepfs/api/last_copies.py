@@ -4,6 +4,8 @@ The cluster map says where copies should be. Only a read shows that they are the
 
 Always holds:
 - `verify` returns only if all that is exposed by the newest map has been read and found good.
+- A group in which something was found bad counts as exposed from then on. A rebuild copies damage
+  too, so the redundancy that it brings proves nothing.
 - Each finished group is noted in etcd, so that a later command resumes. The note expires.
 - What cannot be read or repaired within PATIENCE_S is a refusal, whatever the reason.
 """
@@ -17,8 +19,8 @@ from math import inf
 
 import trio
 
-from sheepfs.api.analysis.copy_proof import CopyProver, UnprovenError, open_prover
-from sheepfs.api.analysis.exposure import Exposure, Part, exposure
+from sheepfs.api.analysis.copy_proof import Checked, CopyProver, UnprovenError, open_prover
+from sheepfs.api.analysis.exposure import Exposure, Part, exposure, present_holder
 from sheepfs.api.analysis.files import all_files
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.session import Session
@@ -38,6 +40,8 @@ ROUND_S = 600.0
 """How often the map is read again. A node that returns, or a rebuild, may end an exposure."""
 RETRY_S = 1.0
 NOTE_EVERY_S = 60.0
+_READING = "reading the data that will have no redundancy: {} of {} groups done"
+_CHECKING = "checking that none of that data is missing: {} of {} groups and maps done"
 
 
 class UnverifiedError(TerminalError):
@@ -58,19 +62,25 @@ class LastCopies:
         self._done: set[str] = set()
         self._good: dict[Part, set[int]] = defaultdict(set)
         """What has been read of the parts that are not done yet."""
+        self._unproven: set[Part] = set()
+        self._checked = Checked()
         self._lease = 0
         self._next_lease_at = self._next_note_at = -inf
 
     async def verify(self, session: Session) -> None:
         """Read, and repair where that is needed. Raises UnverifiedError."""
+        self._checked = Checked()  # Disks were written since an earlier call.
         progress, give_up_at = self._progress(), None
         with steps("groups verified") as on_progress:
             while True:
                 try:
                     with plain_errors():
                         if await self._round(session, on_progress):
+                            self._unproven.clear()
                             return
                 except RetryableError as error:
+                    if isinstance(error, UnprovenError):
+                        self._unproven.add(error.part)
                     if give_up_at is None or self._progress() != progress:
                         progress, give_up_at = self._progress(), trio.current_time() + PATIENCE_S
                     if trio.current_time() > give_up_at:
@@ -79,8 +89,8 @@ class LastCopies:
                 except SheepError as error:
                     raise UnverifiedError(self._explain(error)) from error
 
-    def _progress(self) -> tuple[int, int]:
-        return len(self._done), sum(map(len, self._good.values()))
+    def _progress(self) -> tuple[int, int, int]:
+        return len(self._done), sum(map(len, self._good.values())), self._checked.steps
 
     def _explain(self, error: SheepError) -> str:
         nodes = " and ".join(f"node {node}" for node in self._leaving)
@@ -100,7 +110,19 @@ class LastCopies:
             if report.answers and found.nodes[node].state is not NodeState.DOWN
         }
         real = ShardGaps.of(reports).applied_to(found)
-        return found, running, exposure(real, self._leaving, running)
+        exposed = exposure(real, self._leaving, running)
+        return found, running, self._with_unproven(exposed, found, running)
+
+    def _with_unproven(self, exposed: Exposure, found: ClusterMap, running: set[int]) -> Exposure:
+        parts, unreadable = list(exposed.parts), exposed.unreadable
+        in_use = {*found.used_pools, *found.cold}
+        for earlier in sorted(part for part in self._unproven if part.pool in in_use):
+            part = present_holder(found, earlier, running.difference(self._leaving))
+            if part is None:
+                unreadable += 1
+            elif not any(part._replace(node=other.node) == other for other in parts):
+                parts.append(part)
+        return Exposure(parts, unreadable)
 
     async def _round(self, session: Session, on_progress: Callable[[int, int], None]) -> bool:
         """Verify what is exposed now. Returns False if more may be exposed by the end of that."""
@@ -119,7 +141,7 @@ class LastCopies:
 
         def show_progress() -> None:
             count = sum(self._key(session, part) in self._done for part in exposed.parts)
-            self._show(count, len(exposed.parts), on_progress)
+            self._show(_READING, on_progress, count, len(exposed.parts))
 
         async with open_prover(session, found, running) as prover:
             if pending:
@@ -127,7 +149,10 @@ class LastCopies:
                 read = partial(self._read_node, session, prover, pending, show_progress)
                 await gather(read, sorted({part.node for part in pending}))
                 return False
-            await prover.check_complete([part for part in exposed.parts if part.slot is None])
+            copies = [part for part in exposed.parts if part.slot is None]
+            with steps("groups and maps checked") as on_checked:
+                show = partial(self._show, _CHECKING, on_checked)
+                await prover.check_complete(copies, self._checked, show)
         return True
 
     async def _read_node(
@@ -146,11 +171,13 @@ class LastCopies:
                 await self._note_done(session, part)
                 on_done()
 
-    def _show(self, count: int, total: int, on_progress: Callable[[int, int], None]) -> None:
+    def _show(
+        self, text: str, on_progress: Callable[[int, int], None], count: int, total: int
+    ) -> None:
         on_progress(count, total)
         if trio.current_time() >= self._next_note_at:
             self._next_note_at = trio.current_time() + NOTE_EVERY_S
-            note(f"reading the data that will have no redundancy: {count} of {total} groups done")
+            note(text.format(count, total))
 
     def _prefix(self, session: Session) -> str:
         return f"{session.keys.verified}{self._name}/"

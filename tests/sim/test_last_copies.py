@@ -8,9 +8,11 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
+from sheepctl.setup.proof import Proof
+from sheepfs.api import nodes
 from sheepfs.api.analysis import copy_proof
 from sheepfs.api.last_copies import LastCopies, UnverifiedError
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.geometry import is_map_object
 from sim.packed_cluster import noise, told
 from sim.test_shard_damage import Shards, packed_and_paused
@@ -48,6 +50,9 @@ class Pair:
     async def verify(self):
         await LastCopies([self.number], "test").verify(self.session)
 
+    async def prove(self):
+        await Proof(self.session, [self.number], "test")()
+
     async def assert_good(self, oids):
         for oid in oids:
             assert (await self.cold.on(self.keeper, self.store.check, oid)).is_good
@@ -79,7 +84,7 @@ async def test_rot_in_maps_snapshots_and_the_trash_is_repaired_from_the_leaving_
     assert (sum(map(is_map_object, oids)), len(oids)) == (3, 6)
     await pair.rot(oids, pair.keeper)
     async with pair.watching_reads() as read:
-        await pair.verify()
+        await pair.prove()
     assert set(read) == set(oids), "the disk with three copies keeps two, and is not read"
     await pair.assert_good(oids)
 
@@ -122,6 +127,72 @@ async def test_a_missing_copy_is_refused_while_the_leaving_node_is_stopped(world
         pair.store.delete(oid)
         with pytest.raises(UnverifiedError, match="is missing on node"):
             await pair.verify()
+
+
+@in_soak
+@told()
+async def test_a_rebuild_from_a_rotten_copy_proves_nothing(world, cold):
+    await refused_despite_a_rebuild(world, cold, "rot")
+
+
+@in_soak
+@told()
+async def test_a_rebuild_that_lacks_an_object_proves_nothing(world, cold):
+    await refused_despite_a_rebuild(world, cold, "loss")
+
+
+async def refused_despite_a_rebuild(world, cold, harm):
+    pair = await Pair.make(world, cold)
+    cold.set_recovery(out_after_s=20.0)
+    (oid,) = [oid for oid in pair.objects if not is_map_object(oid)]
+    if harm == "rot":
+        await pair.rot([oid], pair.keeper)
+    async with cold.without(pair.leaving, cleanly=True):
+        if harm == "loss":
+            await pair.store.table(oid)
+            pair.store.delete(oid)
+        with pytest.raises(UnverifiedError, match="may still be needed"):
+            await pair.verify()
+        assert len(world.map().pools[2][0].sync) == 2
+        with pytest.raises(UnverifiedError, match="a rescue may need it"):
+            await pair.prove()
+        await delete(cold)
+        await pair.prove()
+
+
+@in_soak
+@told(nodes=4)
+async def test_a_drain_moves_the_good_copy(world, cold):
+    pair = await Pair.make(world, cold)
+    oids = pair.objects
+    await pair.rot(oids, pair.keeper)
+    await nodes.empty(pair.session, world.map(), [pair.number])
+    await pair.prove()
+    (heir,) = {cold.node_of(number) for number in world.map().pools[2][0].sync} - {pair.keeper}
+    pair.keeper = heir
+    await pair.assert_good(oids)
+
+
+@slow
+@told()
+async def test_passing_errors_do_not_undo_a_long_search_for_missing_copies(world, cold):
+    pair = await Pair.make(world, cold)
+    for tag in "ab":
+        await cold.mount.snapshot((await cold.mount.lookup(SCRATCH)).id, tag)
+    walks, original = [], copy_proof.CopyProver._named
+
+    async def fail_every_other_time(prover, record):
+        walks.append(record.map)
+        if len(walks) % 2:
+            raise UnreachableError("a passing error")
+        await trio.sleep(3)
+        return await original(prover, record)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sheepfs.api.last_copies.PATIENCE_S", 2)
+        patch.setattr(copy_proof.CopyProver, "_named", fail_every_other_time)
+        await pair.verify()
+    assert len(walks) == 2 * len(set(walks)) == 6
 
 
 @slow

@@ -456,6 +456,23 @@ class TestOnOneHost:
         assert "a block has rotted" in site.type(f"drive add {place} --yes").err
         assert host_plan.has_node(place)
 
+    @pytest.mark.parametrize("line", ["drive add DISK2", "drive remove 3", "host reset"])
+    def test_known_damage_keeps_a_drive_although_no_copy_is_lacking(self, site, monkeypatch, line):
+        async def ask(_session, nodes, *_):
+            said = await site.ask(nodes)
+            return {**said, 1: {**said[1], "unrepaired_blocks": 2}}
+
+        monkeypatch.setattr(session.Session, "ask", ask)
+        monkeypatch.setattr("sheepctl.setup.proof.SETTLE_S", 0)
+        site.set_map(down=(3,), groups=((1, 2, 4),))
+        site.store_node("disk2", 5)
+        site.sheepctl.put(KEYS.wish(5), NodeWish(5, removed=True).encode())
+        place = host_plan.DISK.with_name("disk2")
+        said = site.type(f"{line.replace('DISK2', str(place))} --yes").err
+        assert "a rescue may need it: 2 corrupt blocks" in said
+        assert host_plan.has_node(place)
+        assert host_plan.has_node(host_plan.DISK)
+
     def test_a_host_does_not_release_a_stopped_drive_unverified(self, site):
         site.set_map(down=(3,), groups=((1, 2, 4),))
         assert "verify the data" in site.type("leave --dry-run").out

@@ -31,6 +31,7 @@ from sheepctl.setup import (
     host_plan,
     luks,
     new_drive,
+    proof,
     restart_check,
     steps,
 )
@@ -289,6 +290,7 @@ def command_stand_ins(site, root):
 
     return {
         Session: {"ask": site.ask},
+        proof: {"SETTLE_S": 0},
         Turn: {"end": end},
         drive_encrypt.drive_conversion: {"identify_drive": lambda _: {"serial": "Shost3"}},
         drive_encrypt: {

@@ -12,8 +12,9 @@ UnprovenError means that a repair has not helped so far.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
 
 from sheepfs.api.analysis.exposure import Part
 from sheepfs.api.analysis.files import all_files
@@ -40,10 +41,31 @@ from sheepfs.net.object_lists import Listed, list_objects
 CALL_TIMEOUT_S = 30.0
 _UNEQUAL = "unequal"
 """In a node's record of damage: an object whose copies the scrub is to compare."""
+_MISSING = "missing"
+"""In that record: an object that a map names, and that perhaps no member has."""
 
 
 class UnprovenError(RetryableError):
-    """A copy or a shard is damaged, missing or outdated."""
+    """A copy or a shard is damaged, missing or outdated. `part` is where that has shown."""
+
+    def __init__(self, message: str, part: Part) -> None:
+        super().__init__(message)
+        self.part = part
+
+
+@dataclass(slots=True)
+class Checked:
+    """What `check_complete` has finished, so that a repeated call goes on from there.
+
+    Attributes:
+        current: the objects of each part that are known to be there and up to date.
+        maps: by its layer, the parts against which a disk's or snapshot's map was checked.
+        steps: grows with each piece of finished work.
+    """
+
+    current: dict[Part, set[int]] = field(default_factory=dict)
+    maps: dict[int, frozenset[Part]] = field(default_factory=dict)
+    steps: int = 0
 
 
 @asynccontextmanager
@@ -109,7 +131,8 @@ class CopyProver:
             if not any(await bad_blocks(link, address)):
                 return
         raise UnprovenError(
-            f"{describe_oid(oid)} {trouble} on node {node}, and no running node has a good copy"
+            f"{describe_oid(oid)} {trouble} on node {node}, and no running node has a good copy",
+            Part(node, *self._map.place(oid)),
         )
 
     async def _packs(self, part: Part) -> set[int]:
@@ -159,33 +182,58 @@ class CopyProver:
             Op.SHARD_HINT, {}, timeout_s=CALL_TIMEOUT_S, pool=part.pool, pg=part.pg
         )
         raise UnprovenError(
-            f"a shard of pack {pack:016x} {trouble} on node {part.node}, and was not rebuilt"
+            f"a shard of pack {pack:016x} {trouble} on node {part.node}, and was not rebuilt", part
         )
 
     # -- finding what a node lacks ------------------------------------------------------------
 
-    async def check_complete(self, parts: Collection[Part]) -> None:
+    async def check_complete(
+        self, parts: Collection[Part], checked: Checked, on_progress: Callable[[int, int], None]
+    ) -> None:
         """See to it that the nodes have the newest version of all that a map names in these groups.
 
-        The maps are those of all disks and snapshots, also in the trash.
+        The maps are those of all disks and snapshots, also in the trash. `on_progress` gets how
+        many groups and maps are done, and their total.
         """
-        keepers = {(part.pool, part.pg): part.node for part in parts}
-        current: set[int] = set()
-        for part in parts:
-            current |= await self._current_objects(part)
-        pools = {part.pool for part in parts}
-        for file in await all_files(self._catalog):
-            if file.record.pool not in pools:
-                continue
-            try:
-                for oid in await self._named(file.record):
-                    node = keepers.get(self._map.place(oid))
-                    if node is not None and oid not in current:
-                        await self._bring_up_to_date(node, oid, file.record)
-                        current.add(oid)
-            except (CorruptError, ObjectNotFoundError) as error:
-                if await self._exists(file.record):
-                    raise UnprovenError(f"cannot read the map of {file.name}: {error}") from error
+        keepers, all_parts = {(part.pool, part.pg): part for part in parts}, frozenset(parts)
+        pools = {part.pool: part for part in parts}
+        total = len(parts) + len(await self._files_in(pools))
+        for done, part in enumerate(parts, 1):
+            if part not in checked.current:
+                checked.current[part] = await self._current_objects(part)
+                checked.steps += 1
+            on_progress(done, total)
+        # Read again, because a snapshot may have been taken during the listing.
+        for done, (name, record) in enumerate(await self._files_in(pools), len(parts) + 1):
+            if not all_parts.issubset(checked.maps.get(record.map, ())):
+                try:
+                    await self._check_map(record, keepers, checked)
+                except (CorruptError, ObjectNotFoundError) as error:
+                    if await self._exists(record):
+                        why = f"cannot read the map of {name}: {error}"
+                        raise UnprovenError(why, pools[record.pool]) from error
+                checked.maps[record.map] = all_parts
+                checked.steps += 1
+            on_progress(min(done, total), total)
+
+    async def _files_in(
+        self, pools: Collection[int]
+    ) -> list[tuple[str, VdiRecord | SnapshotRecord]]:
+        files = await all_files(self._catalog)
+        return [(file.name, file.record) for file in files if file.record.pool in pools]
+
+    async def _check_map(
+        self,
+        record: VdiRecord | SnapshotRecord,
+        keepers: dict[tuple[int, int], Part],
+        checked: Checked,
+    ) -> None:
+        for oid in await self._named(record):
+            part = keepers.get(self._map.place(oid))
+            if part is not None and oid not in checked.current[part]:
+                await self._bring_up_to_date(part.node, oid, record)
+                checked.current[part].add(oid)
+                checked.steps += 1
 
     async def _current_objects(self, part: Part) -> set[int]:
         """Return a node's objects of which no other member has a newer version."""
@@ -218,11 +266,17 @@ class CopyProver:
             if not await self._exists(named_by):
                 raise ObjectNotFoundError("its disk or snapshot was deleted")
             if await is_named(self, named_by.map, named_by.maps, oid):
-                await self._repair(node, oid, "is missing")
+                try:
+                    await self._repair(node, oid, "is missing")
+                except UnprovenError:
+                    # A rebuild would not notice the gap. On record, it outlasts this command.
+                    await tell(self._links[node], [Entry(_MISSING, oid, pool, pg)])
+                    raise
         elif own < newest:
             # Only the scrub knows whether this is for the disk's holder to resolve.
             await tell(self._links[sources[0]], [Entry(_UNEQUAL, oid, pool, pg)])
-            raise UnprovenError(f"{describe_oid(oid)} is older on node {node} than on another")
+            why = f"{describe_oid(oid)} is older on node {node} than on another"
+            raise UnprovenError(why, Part(node, pool, pg))
 
     async def _version(self, node: int, oid: int, awaited: int = 0) -> int:
         """Return 0 if a node lacks an object. It waits a moment for a write that is on its way."""

@@ -35,6 +35,19 @@ class Exposure(NamedTuple):
     unreadable: int
 
 
+def present_holder(found: ClusterMap, part: Part, staying: Collection[int]) -> Part | None:
+    """Return the same group or slot on a staying node that has it now, best on the same node."""
+    if part.slot is None:
+        holders = list(found.pools[part.pool][part.pg].sync)
+    else:
+        holder = found.cold[part.pool].stripes[part.pg].slots[part.slot].holder
+        holders = [] if holder is None else [holder]
+    nodes = [node for node in holders if node in staying]
+    if part.node in nodes:
+        return part
+    return part._replace(node=nodes[0]) if nodes else None
+
+
 def exposure(found: ClusterMap, leaving: Collection[int], running: Collection[int]) -> Exposure:
     """Return what is left without redundancy if the copies of some nodes are given up.
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.guard import Plan
+from sheepctl.setup.proof import DAMAGE
 from sheepctl.setup.restart_check import BLOCKING
 from sheepfs.api.analysis import drives
 from sheepfs.api.analysis.decommission import data_objections
@@ -31,10 +32,7 @@ _PASSING = {
     *("groups-peering", "groups-await-leader"),
 }
 """The findings that end by themselves."""
-_DAMAGE = {
-    *("blocks-corrupt", "replicas-unrepairable", "segments-lost", "shards-damaged"),
-    *("histories-diverged", "lost-node-back", "loss-accepted", "newer-metadata", "disk-doubtful"),
-}
+_DAMAGE = DAMAGE | {"histories-diverged", "lost-node-back", "loss-accepted"}
 """With these findings, the drive may have the only good copy of something."""
 _STUCK = {"recovery-waits", "shard-rebuild-waits"}
 _UNRELEASED = "a restore of the metadata is not released yet"

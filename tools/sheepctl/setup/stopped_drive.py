@@ -18,7 +18,6 @@ from sheepctl.setup.cluster_view import ClusterView
 from sheepctl.setup.drive_content import has_data_of
 from sheepctl.setup.proof import ACCEPT_LOSS, Proof
 from sheepfs.api.analysis.drives import FAILED, HANGING
-from sheepfs.api.analysis.exposure import exposure
 from sheepfs.core.records import NodeRecord
 from storaged.store import superblock
 
@@ -33,7 +32,7 @@ async def proof_if_stopped(view: ClusterView, nodes: list[int], purpose: str) ->
         for node in nodes
         if node not in view.up(nodes) and view.drives[node].state not in (FAILED, HANGING)
     ]
-    if not (down and exposure(view.map, down, view.running).parts):
+    if not down:
         return None
     places = await view.session.catalog.places.all()
     own = [each for each in places if each.id in down and each.host == socket.gethostname()]
