@@ -189,7 +189,11 @@ def with_secrets(export: Export, key: ClusterKey | None) -> Source:
     source = Source(export, key, secrets, trusted_before)
     signs = source.security.signs
     if "authority" not in secrets or (signs and signs not in source.authority_ids):
-        raise UsageError(f"the secrets under this key lack the current authority. {_WITHOUT}")
+        raise UsageError(
+            "the secrets under this key lack the current authority. If the later key is lost, give"
+            " --from a copy from before the rotation, which --without-key --dry-run lists."
+            f" {_WITHOUT}"
+        )
     if signs and signs != source.authority.id:
         # The increments have a later step of the rotation than the export's secrets.
         secrets["authority"] = secrets.pop("next-authority")
