@@ -22,6 +22,7 @@ from sheepfs.api.session import Address, Session, Where, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.node_status import NodeReport
+from sheepfs.core.records import NodeWish
 from sheepfs.core.timeline import UNKNOWN, Verdict, id_of
 from sheepfs.identity.roles import REVOKED
 from sheepfs.metadata.etcd_probe import State
@@ -115,9 +116,28 @@ async def _strangers(session: Session, members: Members, current: ClusterMap) ->
     """See `Situation.strangers`."""
     if not (lost := [host for host in members.others if host not in members.sources]):
         return []
+    # The addresses prove nothing: a witness has no node, and nodes may use another network.
+    if not await _has_removed_a_host(session, current):
+        return []
     known = {endpoint(n.address).rpartition(":")[0].strip("[]") for n in current.nodes.values()}
     known.update(host for member in await session.store.members() for host in member.hosts)
     return [host for host in lost if host not in known]
+
+
+async def _has_removed_a_host(session: Session, current: ClusterMap) -> bool:
+    """Return whether the last node of some host was removed since the last recovery."""
+    store, keys = session.store, session.keys
+    fencing, config = await store.get(keys.fencing), await store.get(keys.config)
+    if fencing is None or config is None:
+        return False
+    # Each recovery writes `fencing`. An import goes on after that, and creates `config` last.
+    recovered_at = max(fencing.mod_revision, config.create_revision)
+    found, _ = await store.list(keys.wishes)
+    wishes = [NodeWish.decode(kv.value) for kv in found if kv.mod_revision > recovered_at]
+    removed = {wish.id for wish in wishes if wish.removed} - current.nodes.keys()
+    host_of = {place.id: place.host for place in await session.catalog.places.all() if place.host}
+    remaining = {host_of[node] for node in current.nodes if node in host_of}
+    return any(host_of.get(node) not in remaining for node in removed)
 
 
 def _running_elsewhere(

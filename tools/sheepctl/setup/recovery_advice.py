@@ -88,8 +88,8 @@ class Situation:
         ancestors: the ids of the timelines that etcd's has come from.
         running_elsewhere: host -> the other timeline on which its nodes serve.
         diverged: host -> the other timeline whose writes its waiting or stopped drives have.
-        strangers: the addresses of etcd's other hosts where the cluster has neither a member nor a
-            node, as after `host remove`. Nothing has asked them what they have written.
+        strangers: the addresses of etcd's other hosts that may be among those removed since the
+            recovery. Nothing has asked them what they have written.
         can_serve: it has at least as many hosts as have diverged, and waits for none of those.
         is_rolled_back: nodes on etcd's own timeline have seen changes that it lacks.
         is_outdated: a copy on this host has names or maps that it lacks.
@@ -128,12 +128,15 @@ def with_etcd(seen: Situation) -> Advice:
         return _look_there(refusing[0], f"Nodes on {there} run, and have removed this host.")
     if seen.running_elsewhere or seen.diverged:
         return _between_sides(seen)
-    if up := [host for host in seen.strangers if seen.members.states[host] is not State.SILENT]:
-        there = " and ".join(up)
-        return _look_there(up[0], f"This cluster has no node on {there}, as after `host remove`.")
+    lost = _in_state(seen.members, State.STOPPED, State.WAITS, State.DIFFERS)
+    up = [host for host in seen.strangers if seen.members.states[host] is not State.SILENT]
+    # A lost member's host can answer for itself. Otherwise two of them would point at each other.
+    if up and seen.members.own not in lost:
+        there = " or ".join(up)
+        return _look_there(up[0], f"A host was removed after the recovery. It may be {there}.")
     if seen.newer:
         return use_newer(seen.newer[0])
-    if lost := _in_state(seen.members, State.STOPPED, State.WAITS, State.DIFFERS):
+    if lost:
         why = "etcd does not work there. A reinstalled host joins with `sheepctl cluster token`."
         first = seen.members.own if seen.members.own in lost else lost[0]
         return Advice(REJOIN, [first], [why])
