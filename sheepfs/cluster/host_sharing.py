@@ -8,6 +8,8 @@ Always holds:
 - A snapshot that is open here, or a disk that is only read, has such a record under a reader's
   key. That forbids nothing but freeing it (`sheepfs.metadata.open_files`).
 - Without etcd, opening and locking go on after `ANNOUNCE_S` (I10); the record follows.
+- Readers do not wait while etcd holds up any record of this mount. So a program that opens many
+  snapshots in turn does not wait `ANNOUNCE_S` for each.
 """
 
 from __future__ import annotations
@@ -31,7 +33,13 @@ from sheepfs.cluster.holder_requests import (
 from sheepfs.cluster.open_volumes import OpenVolumes
 from sheepfs.cluster.reservations import Reservations, has_handover
 from sheepfs.core.backend import Sharing
-from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, VdiNotFoundError
+from sheepfs.core.errors import (
+    OutcomeUnknownError,
+    RetryableError,
+    SheepError,
+    UnreachableError,
+    VdiNotFoundError,
+)
 from sheepfs.core.records import OpenerRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError
@@ -59,7 +67,16 @@ class _Update:
 
     deadline: float
     is_stale: bool = True
+    concerns_writers: bool = False
+    """It adds or withdraws a record that is more than a reader's."""
     done: trio.Event = field(default_factory=trio.Event)
+    tried: trio.Event = field(default_factory=trio.Event)
+    """Set when it is done, or when etcd has refused it or was away."""
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether etcd has refused it, or has not answered in time."""
+        return self.tried.is_set() or trio.current_time() >= self.deadline
 
 
 @dataclass
@@ -85,6 +102,8 @@ class HostSharing(Sharing):
         self._wanted: dict[int, OpenerRecord] = {}
         self._readers: dict[int, _Readers] = {}
         self._updates: dict[int, _Update] = {}
+        self._stored: set[int] = set()
+        """The items for which etcd has, or may yet get, a record of this mount."""
         self._reservations = Reservations(catalog, volumes, owner, nursery, self._keep)
         self._attachments.on_lost = lambda vdi: self.on_lost(vdi)
         self._attachments.on_lease_lost = self._announce_again
@@ -131,7 +150,7 @@ class HostSharing(Sharing):
         if writable or denies_writers:
             self._wanted[vdi] = OpenerRecord(self._owner, writable, denies_writers)
         if before != self._wanted.get(vdi):
-            self._update(vdi)
+            self._update(vdi, concerns_writers=True)
 
     def add_reader(self, item: int) -> None:
         """See `Sharing`."""
@@ -171,9 +190,13 @@ class HostSharing(Sharing):
 
     async def wait_announced(self, vdi: int) -> None:
         """See `Sharing`."""
-        if update := self._updates.get(vdi):
-            with trio.move_on_at(update.deadline):
+        if (update := self._updates.get(vdi)) is None:
+            return
+        with trio.move_on_at(update.deadline):
+            if update.concerns_writers:
                 await update.done.wait()
+            elif not any(each.is_held_up for each in self._updates.values()):
+                await update.tried.wait()
 
     async def denies_writers(self, vdi: int) -> bool:
         """See `Sharing`."""
@@ -205,36 +228,46 @@ class HostSharing(Sharing):
             vdi = kv.key.removeprefix(keys.holders).partition("/")[0]
             is_ours = vdi.isdecimal() and kv.key == keys.opener(int(vdi), self._owner)
             if is_ours and OpenerRecord.decode(kv.value) != self._wanted.get(int(vdi)):
-                self._update(int(vdi))
+                self._stored.add(int(vdi))
+                self._update(int(vdi), concerns_writers=True)
                 await self.wait_announced(int(vdi))
         for kv in (await self._catalog.store.list(keys.readers))[0]:
             item = kv.key.removeprefix(keys.readers).partition("/")[0]
             if item.isdecimal() and kv.key == keys.reader(int(item), self._owner):
+                self._stored.add(int(item))
                 self._update(int(item))
 
     def _announce_again(self) -> None:
         for vdi in filter(self._record_for, {*self._wanted, *self._readers}):
-            self._update(vdi)
+            self._update(vdi, concerns_writers=vdi in self._wanted)
 
-    def _update(self, vdi: int) -> None:
+    def _update(self, vdi: int, *, concerns_writers: bool = False) -> None:
         if vdi in self._updates:
             self._updates[vdi].is_stale = True
         else:
             self._updates[vdi] = _Update(trio.current_time() + ANNOUNCE_S)
             self._nursery.start_soon(self._send, vdi)
+        if concerns_writers:
+            self._updates[vdi].concerns_writers = True
 
     async def _send(self, vdi: int) -> None:
         update = self._updates[vdi]
         while update.is_stale:
             update.is_stale = False
+            opener = self._record_for(vdi)
+            if opener is None and not (vdi in self._stored or update.concerns_writers):
+                break
             try:
-                await self._store(vdi, self._record_for(vdi))
+                await self._store(vdi, opener)
             except (LeaseGoneError, *NO_ANSWER) as error:
                 log.info("other hosts do not know yet how disk %d is open here: %s", vdi, error)
                 update.is_stale = True
+                if not isinstance(error, LeaseGoneError):  # The next attempt gets a new lease.
+                    update.tried.set()
                 await trio.sleep(RETRY_S)
             except SheepError as error:
                 log.warning("other hosts are not told how disk %d is open here: %s", vdi, error)
+        update.tried.set()
         self._updates.pop(vdi).done.set()
 
     async def _store(self, vdi: int, opener: OpenerRecord | None) -> None:
@@ -250,6 +283,8 @@ class HostSharing(Sharing):
             there = await draft.peek([key, other_key])
             for each in (key, other_key):
                 draft.unchanged(each, there[each].mod_revision if each in there else 0)
+            if there:
+                self._stored.add(vdi)
             found = there.get(key)
             if opener is None:
                 draft.delete(key)
@@ -260,7 +295,15 @@ class HostSharing(Sharing):
                 await self._touch(vdi, draft, only_reads=only_reads)
             draft.delete(other_key)
 
-        await catalog.records.commit(decide)
+        try:
+            await catalog.records.commit(decide)
+        except OutcomeUnknownError:
+            self._stored.add(vdi)
+            raise
+        if opener is None:
+            self._stored.discard(vdi)
+        else:
+            self._stored.add(vdi)
         if only_reads and not self._volumes.holds(vdi):
             await self._attachments.bury(vdi)
 

@@ -8,8 +8,10 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, in_soak, slow
-from sheepfs.cluster.host_sharing import BRIEF_READER_S
-from sheepfs.core.errors import StillHeldError
+from sheepfs.cluster.host_sharing import ANNOUNCE_S, BRIEF_READER_S
+from sheepfs.core.errors import OutcomeUnknownError, StillHeldError
+from sheepfs.metadata.etcd_errors import DeniedError
+from sheepfs.metadata.store import RETRY_S, StoreFullError
 from sim.kernel import BACKING
 from sim.open_files import DISK, LATE_S, close, on_two_hosts, restart, written
 
@@ -177,3 +179,62 @@ def test_a_reader_that_comes_just_before_the_commit_is_seen(is_trashed) -> None:
         open_files.users_of = look_and_be_overtaken
         await tool.catalog.snapshots.delete(DISK, "night", keep_s=3600 if is_trashed else 0)
         assert await purge(tool) == {file.vdi}
+
+
+@slow
+@gate_cases("StoreFullError")
+@pytest.mark.parametrize("refusal", [StoreFullError, DeniedError])
+def test_a_reader_does_not_wait_for_an_etcd_that_refuses(refusal) -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await close(await open_snapshot(a, tool))
+        store, refused = a.world.clients[a.host.name], []
+
+        async def refuse(txn, *_):
+            if "/readers/" in repr(txn):
+                refused.append(txn)
+            raise refusal("no")
+
+        store.commit = refuse
+        with trio.fail_after(RETRY_S):
+            file = await a.open(SNAPSHOT, os.O_RDONLY)
+        await close(file)
+        await trio.sleep(3 * RETRY_S)
+        assert len(refused) == 1
+
+        file = await a.open(SNAPSHOT, os.O_RDONLY)
+        del store.commit
+        await trio.sleep(2 * RETRY_S)
+        assert await tool.catalog.open_files.users_of(file.vdi)
+
+
+@slow
+def test_a_record_with_an_unknown_outcome_is_withdrawn() -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await close(await open_snapshot(a, tool))
+        store = a.world.clients[a.host.name]
+
+        async def lose_the_answer(txn, *_):
+            del store.commit
+            await store.commit(txn)
+            raise OutcomeUnknownError("no answer")
+
+        store.commit = lose_the_answer
+        await close(file := await a.open(SNAPSHOT, os.O_RDONLY))
+        assert await tool.catalog.open_files.users_of(file.vdi)
+        await trio.sleep(2 * RETRY_S)
+        assert not await tool.catalog.open_files.users_of(file.vdi)
+
+
+@in_soak
+def test_an_etcd_that_hangs_delays_only_the_first_of_many_snapshots() -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await close(await written(a))
+        for number in range(4):
+            await tool.snapshot((await tool.lookup(DISK)).id, f"s{number}")
+        a.world.clients[a.host.name].commit = lambda *_: trio.sleep_forever()
+        with trio.fail_after(2 * ANNOUNCE_S):
+            for number in range(4):
+                await close(await a.open(f"v1@s{number}.raw", os.O_RDONLY))
