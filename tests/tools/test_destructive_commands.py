@@ -482,7 +482,7 @@ class TestOnOneHost:
         [
             ("drive remove 3", "node drain 3 --undo"),
             ("node remove 3 --drain", "node drain 3 --undo"),
-            ("leave", "host dismiss host3 --yes"),
+            ("leave", "host dismiss host3"),
         ],
     )
     def test_an_interrupted_drain_is_unfinished_work(self, site, monkeypatch, line, ending):

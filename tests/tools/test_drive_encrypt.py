@@ -36,7 +36,7 @@ from sheepctl.setup import (
     steps,
 )
 from sheepctl.setup.drive_sealing import Encryption
-from sheepctl.setup.restart_turn import Turn, TurnRecord
+from sheepctl.setup.restart_turn import Turn
 from sheepfs import mountinfo
 from sheepfs.api.last_copies import LastCopies, UnverifiedError
 from sheepfs.api.session import Address, Session, open_session
@@ -48,6 +48,7 @@ from sheepfs.core.records import NodeRecord, NodeWish
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.metadata.work_records import WorkRecord
 from storaged.store import superblock
 
 pytestmark = slow
@@ -222,7 +223,7 @@ class Site:
 
     @property
     def turn(self):
-        return TurnRecord.decode(self.sheepctl.server.keys[KEYS.restart_turn].value)
+        return WorkRecord.decode(self.sheepctl.server.keys[KEYS.restart_turn].value)
 
     def assert_converted(self):
         assert (self.header.subsystem, self.running, self.mounts) == ("", 9, [self.place])
@@ -430,7 +431,7 @@ def test_a_run_that_has_changed_nothing_frees_the_turn(site, sheepctl, monkeypat
 
 
 def test_a_refusal_frees_the_turn_of_a_killed_run_that_had_changed_nothing(site, sheepctl):
-    killed = TurnRecord("host3", machine="node 3", command="drive encrypt")
+    killed = WorkRecord("host3", machine="node 3", command="drive encrypt")
     site.put(KEYS.restart_turn, killed.encode())
     site.set_state(2, NodeState.DOWN)
     site.refusal("drive encrypt 3 --dry-run")
@@ -467,7 +468,7 @@ def test_a_conversion_that_was_left_unfinished_on_another_host_comes_first(site)
 @pytest.mark.parametrize("command", ["drive encrypt", "host restart"])
 @pytest.mark.parametrize("host", ["host1", "host3"])
 def test_one_command_has_the_turn(site, host, command):
-    site.put(KEYS.restart_turn, TurnRecord(host, machine="node 1", command=command).encode())
+    site.put(KEYS.restart_turn, WorkRecord(host, machine="node 1", command=command).encode())
     assert f"`sheepctl {command}` on {host} has not finished" in site.refusal()
 
 

@@ -216,7 +216,8 @@ async def test_a_join_at_a_new_address_sets_the_data_aside_and_says_so(host):
     make_member("snap/db", "wal/0.wal")
     host_etcd.SETTINGS.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
     (host_etcd.DATA / "former-1").mkdir()
-    plan = await join_command._plan_join(Namespace(keeps_data=False), None, "h9", Encryption())
+    no_drive = Namespace(keeps_data=False)
+    plan = await join_command._plan_join(None, no_drive, None, "h9", Encryption())
     assert "former-2" in plan.notes[0]
     HostEtcd("h9", Path("identity")).join(["h2", "h3"])
     assert host.members == {2, 3}

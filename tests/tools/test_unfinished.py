@@ -96,9 +96,8 @@ async def test_the_leased_turn_of_an_older_release_is_a_finding_only_after_a_fai
 
 def test_an_operator_dismisses_work_that_cannot_be_finished(sheepctl):
     sheepctl.put(KEYS.restart_turn, WorkRecord("renamed").encode())
-    assert "no unfinished work" in sheepctl.bad(1, "host dismiss other --yes")
-    assert sheepctl("host dismiss renamed").code
+    assert "no unfinished work" in sheepctl.bad(1, "host dismiss other")
     assert KEYS.restart_turn in sheepctl.server.keys
-    done = sheepctl("host dismiss renamed --yes --json")
+    done = sheepctl("host dismiss renamed --json")
     assert done.json == {"host": "renamed", "dismissed": ["sheepctl host restart"]}
     assert KEYS.restart_turn not in sheepctl.server.keys

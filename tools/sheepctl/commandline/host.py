@@ -164,7 +164,6 @@ AREA = Area(
         other hosts go on with their restarts.
         """,
         HOST,
-        YES,
         module="host_dismiss",
     ),
     Command(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.setup.guard import ask_first
 from sheepctl.setup.unfinished import forget
 from sheepfs.api.hosts import all_hosts
 from sheepfs.api.session import Session, open_session
@@ -20,14 +19,12 @@ async def host_dismiss(arguments: Namespace) -> int:
         found = [w for w in await read_work(session.catalog.records) if w.record.host == host]
         if not found:
             raise TerminalError(f"{excerpt(host)} has no unfinished work: see `sheepctl status`")
-        lines = [work.record.command_line for work in found if not work.is_running]
-        if not lines:
+        if all(work.is_running for work in found):
             raise TerminalError(f"`{found[0].record.command_line}` still runs on {host}")
-        warnings = (f"`{line}` on {host} stays unfinished, and is forgotten." for line in lines)
-        ask_first(arguments, *warnings)
-        dismissed = [record.command_line for record in await forget(session, host=host)]
+        dismissed = sorted({record.command_line for record in await forget(session, host=host)})
     content = {"host": host, "dismissed": dismissed}
-    return answer(arguments, content, *(f"Dismissed `{line}`." for line in dismissed))
+    lines = (f"`{line}` on {host} is no longer reported" for line in dismissed)
+    return answer(arguments, content, *lines)
 
 
 async def _name_of(session: Session, given: str) -> str:

@@ -11,9 +11,7 @@ from dataclasses import replace
 
 from sheepctl.setup.unfinished import Work, work_record
 from sheepfs.api.session import Session
-from sheepfs.metadata.work_records import RESTART, WorkRecord
-
-TurnRecord = WorkRecord
+from sheepfs.metadata.work_records import RESTART
 
 
 class Turn(Work):
