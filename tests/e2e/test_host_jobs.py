@@ -185,7 +185,11 @@ def lose_power_with_a_guest_that_stays_off(system, other):
 
 
 def assert_nothing_is_left(system):
-    assert not re.search(r"sheepfs[-/]|etcd", system.type(f"{{ {SETUP}; }} 2>/dev/null || true"))
+    left = system.type(f"{{ {SETUP}; }} 2>/dev/null || true")
+    # /etc/default/etcd is Debian's file. It stays, without our lines.
+    assert not re.search(r"sheepfs[-/]|etcd", left.replace("\netcd\n", "\n", 1))
+    settings = system.type("cat /etc/default/etcd 2>/dev/null || true")
+    assert not re.search(r"sheep|^ *ETCD_", settings, re.MULTILINE)
     for path in ("/etc/sheepfs/identity", "/var/lib/etcd/default", "/var/lib/sheepfs-alerts"):
         assert not system.path(path).exists()
     assert "/var/lib/sheepfs" not in system.type("cat /proc/mounts")
