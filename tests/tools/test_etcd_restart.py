@@ -49,7 +49,7 @@ class Hosts:
 
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> Hosts:
-    async def at_once(function: Callable[..., object], *arguments: object) -> object:
+    async def at_once(function: Callable[..., object], *arguments: object, **_) -> object:
         return function(*arguments)
 
     hosts = Hosts()

@@ -39,7 +39,7 @@ def test_the_daemon_gets_the_rack_and_a_rerun_keeps_it(
     monkeypatch.setattr(join, "_encryption", AsyncMock(return_value=Encryption()))
     monkeypatch.setattr(module, "DISK", tmp_path / "disk1")
     monkeypatch.setattr(module, "own_address", lambda _: HOST)
-    monkeypatch.setattr(module, "steps", lambda plan, *_: [host_plan._set(plan)])
+    monkeypatch.setattr(module, "steps", lambda plan, *_: host_plan._set(plan) or [])
     monkeypatch.setattr(cluster_setup, "_ports", lambda *_: host_plan.DEFAULT_PORTS)
     monkeypatch.setattr(join, "describe", lambda _: SimpleNamespace(role=Role.NODE))
     monkeypatch.setattr(join, "_check_move", lambda *_: None)

@@ -21,7 +21,15 @@ NO_SETTINGS = {"racks", "mutes", "export-failures"}
 """Keys under `settings/` that concern single nodes, findings or hosts."""
 BOOKKEEPING = {
     "security": {"revoked", "authorities", "rotation", "endorsement"},
-    "encryption": {"key", "saved_key", "drives"},
+    "encryption": {
+        "key",
+        "saved_key",
+        "drives",
+        "drive_copies",
+        "target_copies",
+        "locked",
+        "remedies",
+    },
     "exports": {"made", "host"},
 }
 """Fields that programs keep up to date, and that nobody chooses."""

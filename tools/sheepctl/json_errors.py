@@ -45,12 +45,17 @@ def streams_data(arguments: Namespace) -> bool:
     return getattr(arguments, _DATA_GOES_TO.get(arguments.function, ""), None) == "-"
 
 
-def print_error(error: SheepError, *, output_is_used: bool = False) -> None:
-    """Print an error as one line of JSON."""
+def error_content(error: SheepError) -> dict[str, Any]:
+    """Return the JSON object of an error."""
     facts = {
         "code": error.code,
         "message": message(error),
         "retry": error.retry,
         "holder": error.holder,
     }
-    print(json.dumps({"error": facts}), file=sys.stderr if output_is_used else sys.stdout)
+    return {"error": facts}
+
+
+def print_error(error: SheepError, *, output_is_used: bool = False) -> None:
+    """Print an error as one line of JSON."""
+    print(json.dumps(error_content(error)), file=sys.stderr if output_is_used else sys.stdout)

@@ -126,7 +126,7 @@ OUTLINES = {
         """,
         {
             USUAL: "list maintenance ok-to-stop restart check-settings",
-            RARE: "remove reset",
+            RARE: "remove reset dismiss",
             FOR_SERVICES: "await-locks linger upkeep",
         },
     ),

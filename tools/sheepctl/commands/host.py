@@ -6,6 +6,7 @@ from argparse import Namespace
 from contextlib import suppress
 
 from sheepctl.commands.drive_changes import drive_add
+from sheepctl.json_errors import error_content
 from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import refuse_expired
 from sheepctl.setup.known_cluster import with_current_members
@@ -109,9 +110,8 @@ async def host_upkeep(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         upkeep, work = Upkeep(session, arguments.etcd), Work(session, work_record("host upkeep"))
         async with work.running():
-            with suppress(
-                SheepError
-            ):  # A full etcd takes no record, but some chores need no write.
+            # A full etcd takes no record, but some chores need no write.
+            with suppress(SheepError):
                 await work.take()
             await upkeep.run(renews_now=arguments.renew)
             content = {
@@ -121,6 +121,9 @@ async def host_upkeep(arguments: Namespace) -> int:
                 "locked_nodes": sorted(upkeep.locked),
                 "failed": {chore: str(error) for chore, error in upkeep.failed.items()},
             }
+            if failure := upkeep.failure():
+                # Released scripts look for either the result or the error on standard output.
+                answer(arguments, content | error_content(failure), *upkeep.lines)
+                raise failure
             answer(arguments, content, *upkeep.lines)
-            upkeep.raise_failures()
     return 0

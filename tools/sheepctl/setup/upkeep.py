@@ -58,12 +58,13 @@ class Upkeep:
         await self._try("the drives' keys", self._seal_drives, math.inf)
         await self._try("unlocking at boot", self._check_boot, math.inf)
 
-    def raise_failures(self) -> None:
-        """Raise a SheepError that names each chore which has failed, if any has."""
-        if self.failed:
-            is_usage = all(isinstance(error, UsageError) for error in self.failed.values())
-            kind = UsageError if is_usage else TerminalError
-            raise kind("\n".join(f"{chore}: {error}" for chore, error in self.failed.items()))
+    def failure(self) -> SheepError | None:
+        """Return an error that names each chore which has failed, if any has."""
+        if not self.failed:
+            return None
+        is_usage = all(isinstance(error, UsageError) for error in self.failed.values())
+        kind = UsageError if is_usage else TerminalError
+        return kind("\n".join(f"{chore}: {error}" for chore, error in self.failed.items()))
 
     async def _try(self, chore: str, do: Callable[[], Awaitable[None]], patience_s: float) -> None:
         if error := await outcome_of(do, patience_s):
