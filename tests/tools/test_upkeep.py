@@ -42,8 +42,8 @@ async def test_a_bad_chore_stops_no_other(site, monkeypatch, capsys, autojump_cl
     arguments = Namespace(etcd="127.0.0.1:1", renew=False, json=True)
     with pytest.raises(TerminalError, match=said):
         await host.host_upkeep(arguments)
-    said = json.loads(capsys.readouterr().out)
-    assert (said["unsealed_nodes"], "message" in said["error"]) == ([2], True)
+    printed = json.loads(capsys.readouterr().out)
+    assert (printed["unsealed_nodes"], "message" in printed["error"]) == ([2], True)
     (failure,) = await failures(session)
     assert said in failure
     assert "node 2's drive" in failure
