@@ -15,7 +15,7 @@ from api.scheduling import add
 
 from backups.in_memory import BLOCK, restored
 from backups.two_sites import disks_of, target_in_memory
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, gate_cases, slow
 from fakes.one_node import one_node
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import choosing, pruning, sending, sets, target_clock
@@ -217,6 +217,7 @@ async def _trust_this_host(repository, listing):
 
 
 @pytest.mark.planted
+@gate_cases("clock")
 @pytest.mark.parametrize(
     ("bug", "symptom"),
     [

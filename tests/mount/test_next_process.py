@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.mount_process import PROGRAM, TIMEOUT_S, MountProcess, environment, mounted
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount import keeper
@@ -241,6 +241,7 @@ def test_who_ends_while_nobody_serves_the_mount_leaves_nothing_open(
     mount.ok("rm", "a.raw")
 
 
+@gate_cases("create a.raw", "rename c.raw")
 @pytest.mark.parametrize("what", ["create a.raw", "delete b.raw", "rename c.raw"])
 def test_what_was_done_and_not_told_is_no_error_when_it_is_asked_again(
     unmounted: MountProcess, what: str

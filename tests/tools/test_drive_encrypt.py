@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
@@ -627,6 +627,7 @@ def test_a_converted_drive_is_not_erased_again_under_any_of_its_names(site, shee
     assert "encrypted already" in sheepctl.good("drive encrypt 5").out
 
 
+@gate_cases("no room-kill", "drained-Ctrl-C")
 @pytest.mark.parametrize("is_killed", [False, True], ids=["Ctrl-C", "kill"])
 @pytest.mark.parametrize("hosts", [3, 4], ids=["no room", "drained"])
 def test_a_second_run_finishes_after_each_change(make_site, sheepctl, hosts, is_killed):
