@@ -163,6 +163,8 @@ def stop_at_a_broken_node(first, second):
     assert "on host1 has failed" in typed(second, "! sheepctl host restart --all 2>&1")
     assert times(second, DAEMONS, "ActiveEnter") == before
     typed(first, f"rm -r {drop_in}; systemctl daemon-reload; sheepctl host restart 2>&1")
+    assert "on host2 has not finished" in first.type("sheepctl cluster status")
+    typed(second, "sheepctl host restart 2>&1")
 
 
 def upgrade_debian(host):
