@@ -181,8 +181,9 @@ def reboot(host):
 
 
 def use_all_services(host):
-    for unit in ("etcd", *DAEMONS, *SERVICES, "sheepfs-follow", "sheepfs-linger"):
-        host.type(f"systemctl is-active {unit}")
+    units = ["etcd", *DAEMONS, *SERVICES, "sheepfs-follow", "sheepfs-linger"]
+    states = f"systemctl is-active {' '.join(units)} || true"
+    wait_for(lambda: set(host.type(states).split()) == {"active"}, PATIENCE_S, "all services")
     wait_healthy(host, read_steps())
     host.type("cmp /root/image.raw /mnt/vdis/imported.raw; systemctl start sheepfs-upkeep")
     for unit in (*SERVICES, "sheepfs-export", "sheepfs-follow", "sheepfs-smart"):
