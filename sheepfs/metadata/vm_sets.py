@@ -9,7 +9,7 @@ import json
 import re
 import secrets
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Self
 
 from sheepfs.core.errors import MALFORMED
@@ -20,6 +20,9 @@ VM_SET = INTERNAL + "set"
 """Attribute of a snapshot: the `VmSet` that it belongs to."""
 STATE_FOLDER = ".vms"
 """Has each VM's state disk, which holds its definition, UEFI variables and TPM state."""
+MAX_BYTES = 2560
+"""Of an encoded set. It shares the room of internal attributes with those of the schedule."""
+_LISTS = ("disks", "left_out", "shared", "shared_written", "gaps", "excluded")
 _PROXMOX_DISK = re.compile(r"(?:^|/)images/([0-9]+)/[^/]+$")
 
 
@@ -35,16 +38,28 @@ class VmSet:
     vm: str = ""
     """The domain's name or Proxmox's VMID. Empty if the disks were only snapshotted together."""
     uuid: str = ""
-    """Of a libvirt domain."""
+    """Empty for a guest without a platform, and for Proxmox guests that 0.6 knew already."""
     host: str = ""
     state: int = 0
     """Which of `disks` is the state disk; 0: none."""
     left_out: tuple[int, ...] = ()
-    """The VM's other disks in the cluster, which the schedule does not cover."""
+    """The VM's other disks in the cluster: not covered, or `shared` and snapshotted apart."""
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     """Only snapshots of the same instant share it."""
     has_old_state: bool = False
     """The state disk could not be renewed for this set."""
+    run: str = ""
+    """All sets of one run have the same. Empty up to release 0.6."""
+    shared: tuple[int, ...] = ()
+    """Those of `disks` and `left_out` that other VMs use too, and that this run backs up."""
+    shared_written: tuple[int, ...] = ()
+    """Those of `shared` that a VM writes to."""
+    gaps: tuple[str, ...] = ()
+    """What else can hold the guest's data, besides `disks` and `left_out`."""
+    excluded: tuple[str, ...] = ()
+    """What the administrator has left out on purpose."""
+    names: tuple[tuple[int, str], ...] = ()
+    """Of the VM's disks, by id, for messages about those that have no point."""
 
     @property
     def vm_key(self) -> str:
@@ -56,9 +71,28 @@ class VmSet:
         """`disks` without the state disk."""
         return tuple(vdi for vdi in self.disks if vdi != self.state)
 
+    @property
+    def needed(self) -> tuple[int, ...]:
+        """The disks without which it is incomplete: `data_disks`, and all of `shared`."""
+        return tuple(dict.fromkeys((*self.data_disks, *self.shared)))
+
+    def name_of(self, vdi: int) -> str:
+        """Return what to call one of its disks in a message."""
+        return dict(self.names).get(vdi, f"disk {vdi}")
+
     def encode(self) -> str:
-        """Return the value of the attribute `VM_SET`."""
-        content = {name: value for name, value in asdict(self).items() if value}
+        """Return the value of the attribute `VM_SET`. Its texts are cut to fit `MAX_BYTES`."""
+        fitted, most = self, max(len(self.names), len(self.gaps), len(self.excluded))
+        while len(text := fitted._encode()) > MAX_BYTES and most:
+            most -= 1
+            # A disk that is left out has no point that could tell its name, so those stay longest.
+            names = sorted(self.names, key=lambda each: each[0] not in self.left_out)[:most]
+            gaps, excluded = _first(self.gaps, most), _first(self.excluded, most)
+            fitted = replace(self, names=tuple(names), gaps=gaps, excluded=excluded)
+        return text
+
+    def _encode(self) -> str:
+        content = {each.name: value for each in fields(self) if (value := getattr(self, each.name))}
         return json.dumps({"format": FORMAT, **content}, separators=(",", ":"))
 
     @classmethod
@@ -77,12 +111,23 @@ class VmSet:
     @classmethod
     def _parse(cls, raw: Mapping[str, Any]) -> Self:
         found = cls(**{each.name: raw[each.name] for each in fields(cls) if each.name in raw})
-        texts = found.vm, found.uuid, found.host, raw["id"]
+        lists = {name: tuple(getattr(found, name)) for name in _LISTS}
+        names = tuple((vdi, name) for vdi, name in found.names)
+        found = replace(found, names=names, **lists)  # type: ignore[arg-type]
+        texts = [found.vm, found.uuid, found.host, raw["id"], found.run]
+        texts += [*found.gaps, *found.excluded, *dict(names).values()]
         if raw["format"] != FORMAT or any(type(text) is not str for text in texts):
             raise ValueError("not a set of this format")
-        if any(type(disk) is not int for disk in (*found.disks, *found.left_out, found.state)):
+        ids = [*found.disks, *found.left_out, *found.shared, *found.shared_written, found.state]
+        if any(type(disk) is not int for disk in (*ids, *dict(names))):
             raise ValueError("the id of a disk is not a number")
-        return replace(found, disks=tuple(found.disks), left_out=tuple(found.left_out))
+        return found
+
+
+def _first(texts: tuple[str, ...], most: int) -> tuple[str, ...]:
+    if len(texts) <= most:
+        return texts
+    return (*texts[:most], f"{len(texts) - most} more devices, whose names were not recorded")
 
 
 def is_state_disk(name: str) -> bool:

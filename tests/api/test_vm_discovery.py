@@ -168,7 +168,7 @@ async def test_a_proxmox_guest_has_the_disks_in_its_own_storages(proxmox):
 async def test_files_that_hang_are_given_up(proxmox, monkeypatch):
     may_end = threading.Event()
     monkeypatch.setattr(local_vms, "ALL_FILES_S", 0.01)
-    monkeypatch.setattr(local_vms._Files, "_disk_at", lambda *_: may_end.wait())
+    monkeypatch.setattr(local_vms.ImageFiles, "disk_at", lambda *_: may_end.wait())
     found = await local_vms.survey(Hypervisor(), proxmox)
     may_end.set()
     assert [vm.error for vm in found.vms] == ["its files do not answer"]

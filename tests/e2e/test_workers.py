@@ -244,7 +244,7 @@ def test_a_vm_in_a_worker_is_found(site):
     info = SimpleNamespace(id=disk.stat().st_ino, name="b.raw", held_by=site.mounted.holder("a"))
     xml = f"<all><domain><devices><disk><source file='{disk}'/></disk></devices></domain></all>"
     assert [*guests._match(ElementTree.fromstring(xml), [], [info]).values()] == [[info]]
-    assert local_vms._Files([info])._disk_at(str(disk)) is info
+    assert local_vms.ImageFiles([info]).disk_at(str(disk)) is info
     renamed = disk.rename(site.path / "b.raw")
     with ExitStack() as files, pytest.raises(StillHeldError):
         SourceLocks(files).lock(files.enter_context(renamed.open("rb")).fileno())

@@ -16,7 +16,7 @@ from uuid import NAMESPACE_URL, uuid5
 
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.hypervisor.local_vms import AGENT, DOMAIN, PROXMOX, Sighting, Survey
+from sheepfs.api.hypervisor.sightings import AGENT, DOMAIN, PROXMOX, Device, Sighting, Survey
 from sheepfs.api.names import is_data_disk
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import host_requests, state_disks
@@ -42,11 +42,17 @@ class Vm:
     uncovered: tuple[str, ...] = ()
     """What a backup of all these disks would still lack."""
     shared: frozenset[int] = frozenset()
-    """The ids of those of `disks` that are another VM's own."""
+    """The ids of those of `disks` that another VM uses too. They belong to no VM."""
     local_id: str = ""
     """By which `host` can save its state; empty if it cannot."""
     unsaved: str = ""
     """Why it has state that cannot be saved now."""
+    devices: tuple[Device, ...] = ()
+    gaps: tuple[str, ...] = ()
+    """Those of `uncovered` that concern the guest's data. Its sets record them."""
+    is_reported: bool = False
+    """Its host has just described it. Otherwise it is known by its last set, or by names."""
+    is_running: bool = False
 
     @property
     def key(self) -> str:
@@ -63,6 +69,8 @@ class Found:
     """By the id of a disk."""
     answered: frozenset[str] = frozenset()
     """The hosts that have told all their VMs."""
+    silent: Mapping[str, str] = field(default_factory=dict)
+    """The other hosts that have a service, hold a disk or last had a VM; and why they did not."""
 
 
 async def find_vms(client: Client) -> list[Vm]:

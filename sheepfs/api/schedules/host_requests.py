@@ -13,9 +13,9 @@ import re
 import socket
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import asdict
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -23,7 +23,7 @@ from sheepfs.api import vdis
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor import local_vms
 from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.hypervisor.local_vms import Sighting, Survey
+from sheepfs.api.hypervisor.sightings import Sighting, Survey
 from sheepfs.api.schedules import leases, state_disks, status
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.outcome import reason
@@ -94,22 +94,12 @@ async def survey_hosts(client: Client) -> dict[str, Survey]:
     async def survey(host: str) -> Survey:
         try:
             answer = json.loads(await _ask(client, host, RequestRecord(FIND), FIND_S))
-            return Survey([_sighting(each) for each in answer["vms"]], str(answer["error"]))
+            return Survey([Sighting.parse(each) for each in answer["vms"]], str(answer["error"]))
         except (SheepError, *MALFORMED) as error:
             return Survey(error=reason(error))
 
     hosts = {socket.gethostname(), *(await status.freezers(client)).values()}
     return dict(await gather(survey, sorted(hosts)))
-
-
-def _sighting(raw: Mapping[str, Any]) -> Sighting:
-    """Parse a part of an answer, without the fields that a later release may add."""
-    blank, names = Sighting("", ""), [each.name for each in fields(Sighting)]
-    if any(type(raw[name]) is not type(getattr(blank, name)) for name in names):
-        raise ValueError("a VM's description is invalid")
-    if any(type(vdi) is not int for vdi in (*raw["written"], *raw["read"])):
-        raise ValueError("the id of a disk is not a number")
-    return Sighting(**{name: raw[name] for name in names})
 
 
 async def save_states(client: Client, host: str, vms: Sequence[Saving]) -> dict[str, str]:

@@ -38,6 +38,8 @@ class VmInfo:
     """When the snapshots of its last complete backup were taken."""
     target: str | None = None
     """Where that backup is."""
+    excluded: tuple[str, ...] = ()
+    """What the administrator has left out on purpose."""
 
 
 async def list_all(client: Client) -> list[VmInfo]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from sheepfs.api.backups import catalogue
@@ -14,7 +14,7 @@ from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.feedback import note, progress
-from sheepfs.metadata.vm_sets import proxmox_vm
+from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
 
 _MANIFESTS_AT_ONCE = 256
 _NO_SETTINGS = DiskSettings()
@@ -43,6 +43,10 @@ class VmBackup:
     """What the VM had, but this backup lacks."""
     has_current_state: bool = True
     """False if it has an earlier run's definition, or none."""
+    excluded: tuple[str, ...] = ()
+    """What the administrator has left out on purpose."""
+    shared: tuple[str, ...] = ()
+    """Those of `disks` that other VMs used too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +68,11 @@ class SavedVm:
         """What a restore would not bring back."""
         lacking = self.backups[-1].uncovered if self.backups else ()
         return (*lacking, self.incomplete) if self.incomplete else lacking
+
+    @property
+    def excluded(self) -> tuple[str, ...]:
+        """What its last complete backup leaves out on purpose."""
+        return self.backups[-1].excluded if self.backups else ()
 
     @property
     def has_current_state(self) -> bool:
@@ -141,24 +150,37 @@ def _describe(members: Sequence[Point], names: dict[str, str], earlier_state: st
     state = (own_state or earlier_state) if vm_set.state else ""
     has_current_state = bool(own_state) and not vm_set.has_old_state
     uncovered = [] if has_current_state else [_OLD_STATE if state else _NO_STATE]
-    for vdi in vm_set.left_out:
-        if name := names.get(f"{first.cluster}/{vdi}"):
-            uncovered.append(f"{name} is backed up separately, for sheepctl backup restore")
-        else:
-            uncovered.append(f"the disk with the id {vdi} has no backup in this target")
+    uncovered += [*vm_set.gaps, *_left_out(vm_set, first.cluster, names)]
+    own = [point for point in members if point.vdi not in vm_set.shared] or members
     return VmBackup(
         id=vm_set.id,
         name=vm_set.vm,
         uuid=vm_set.uuid,
         host=vm_set.host,
-        created=min(point.created for point in members),
+        created=min(point.created for point in own),
         tag=first.tag,
         disks={point.name: point.id for point in disks},
         size=sum(point.size for point in disks),
         state=state,
         uncovered=tuple(uncovered),
         has_current_state=has_current_state,
+        excluded=vm_set.excluded,
+        shared=tuple(point.name for point in disks if point.vdi in vm_set.shared),
     )
+
+
+def _left_out(vm_set: VmSet, cluster: str, names: dict[str, str]) -> Iterator[str]:
+    """Describe the VM's disks in the cluster that are not of its set's instant."""
+    for vdi in vm_set.left_out:
+        name = names.get(f"{cluster}/{vdi}")
+        if vdi in vm_set.shared_written:
+            yield f"{vm_set.name_of(vdi)} is shared, and is not of the same instant as the others"
+        elif vdi in vm_set.shared:
+            continue
+        elif name:
+            yield f"{name} is backed up separately, for sheepctl backup restore"
+        else:
+            yield f"{vm_set.name_of(vdi)} has no backup in this target"
 
 
 def named(vms: Sequence[SavedVm], text: str, target: str) -> list[SavedVm]:
