@@ -5,11 +5,13 @@ Source: docs/internals/vm-sets.md.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
+from itertools import chain
 from typing import Any, Self
 
 from sheepfs.core.errors import MALFORMED
@@ -54,6 +56,8 @@ class VmSet:
     """Those of `disks` and `left_out` that other VMs use too, and that this run backs up."""
     shared_written: tuple[int, ...] = ()
     """Those of `shared` that a VM writes to."""
+    chains: tuple[tuple[int, ...], ...] = ()
+    """The disks of each device that has several, topmost first: for a run that cannot ask."""
     gaps: tuple[str, ...] = ()
     """What else can hold the guest's data, besides `disks` and `left_out`."""
     excluded: tuple[str, ...] = ()
@@ -70,6 +74,13 @@ class VmSet:
     def data_disks(self) -> tuple[int, ...]:
         """`disks` without the state disk."""
         return tuple(vdi for vdi in self.disks if vdi != self.state)
+
+    @property
+    def backup_id(self) -> str:
+        """What people name it by. VMs that are snapshotted with a shared disk have one `id`."""
+        if not self.shared:
+            return self.id
+        return hashlib.sha256(f"{self.id}/{self.vm_key}".encode()).hexdigest()[: len(self.id)]
 
     @property
     def needed(self) -> tuple[int, ...]:
@@ -113,13 +124,14 @@ class VmSet:
         found = cls(**{each.name: raw[each.name] for each in fields(cls) if each.name in raw})
         lists = {name: tuple(getattr(found, name)) for name in _LISTS}
         names = tuple((vdi, name) for vdi, name in found.names)
-        found = replace(found, names=names, **lists)  # type: ignore[arg-type]
+        chains = tuple(map(tuple, found.chains))
+        found = replace(found, names=names, chains=chains, **lists)  # type: ignore[arg-type]
         texts = [found.vm, found.uuid, found.host, raw["id"], found.run]
         texts += [*found.gaps, *found.excluded, *dict(names).values()]
         if raw["format"] != FORMAT or any(type(text) is not str for text in texts):
             raise ValueError("not a set of this format")
         ids = [*found.disks, *found.left_out, *found.shared, *found.shared_written, found.state]
-        if any(type(disk) is not int for disk in (*ids, *dict(names))):
+        if any(type(disk) is not int for disk in chain(ids, dict(names), *chains)):
             raise ValueError("the id of a disk is not a number")
         return found
 

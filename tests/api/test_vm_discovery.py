@@ -76,8 +76,10 @@ def test_a_shared_disk_is_in_each_set_that_is_taken_with_it():
     (family,) = grouping.related(grouping.plan(FREE, found, {}))
     planned = grouping.sets_of(family)
     together, alone = (taking.sets_to_record(planned, ids) for ids in ({1, 2, 3}, {2}))
-    assert [together[vdi].disks for vdi in (1, 2, 3)] == [(1, 3), (2, 3), (1, 3)]
-    assert together[1].id == together[2].id != alone[2].id
+    assert [together[vdi].disks for vdi in (1, 2, 3)] == [(1, 3), (2, 3), (3,)]
+    assert together[1].id == together[2].id == together[3].id != alone[2].id
+    assert (together[3].vm, together[3].run) == ("", alone[2].run)
+    assert together[1].backup_id != together[2].backup_id
     assert (alone[2].disks, alone[2].left_out) == ((2,), (3,))
 
 

@@ -41,30 +41,42 @@ class Sets:
         self._deleted = deleted
         self._newest = {(point.cluster, point.vdi): point for point in points}
         self._members: dict[tuple[str, str], dict[int, Point]] = defaultdict(dict)
+        self._by_run: dict[tuple[str, str, int], list[Point]] = defaultdict(list)
         found: dict[tuple[str, str, str], Point] = {}
         for point in points:
             if vm_set := point.vm_set:
                 self._members[point.cluster, vm_set.id][point.vdi] = point
+                if vm_set.run:
+                    self._by_run[point.cluster, vm_set.run, point.vdi].append(point)
                 found.setdefault((point.cluster, vm_set.id, vm_set.vm_key), point)
         whole = [point for point in found.values() if not self.missing(point)]
         self.complete = [self.members(point) for point in whole]
         self._last_complete = {(point.cluster, vm_of(point)): point for point in whole}
         self._newest_fitting = {(p.cluster, p.vdi): p for p in points if self.fits(p)}
 
+    def _listed(self, point: Point, vm_set: VmSet) -> dict[int, Point]:
+        """Return the listed points of a point's set, by disk."""
+        same_instant = self._members[point.cluster, vm_set.id]
+        listed = {vdi: same_instant[vdi] for vdi in vm_set.disks if vdi in same_instant}
+        for vdi in vm_set.shared:
+            if vdi not in vm_set.disks and (
+                of_run := self._by_run.get((point.cluster, vm_set.run, vdi))
+            ):
+                # A run's name is free again once its snapshots have expired.
+                listed[vdi] = min(of_run, key=lambda each: abs(each.snapshot - point.snapshot))
+        return listed
+
     def members(self, point: Point) -> list[Point]:
         """Return the listed points of a point's set, that of its own disk first."""
-        if not point.vm_set:
-            return [point]
-        listed = self._members[point.cluster, point.vm_set.id]
-        others = [listed[vdi] for vdi in point.vm_set.disks if vdi in listed and vdi != point.vdi]
-        return [listed.get(point.vdi, point), *others]
+        listed = self._listed(point, point.vm_set) if point.vm_set else {}
+        return [listed.pop(point.vdi, point), *listed.values()]
 
     def missing(self, point: Point) -> list[int]:
         """Return the ids of the disks that a point's set lacks, apart from its state disk."""
         if not point.vm_set:
             return []
-        listed = self._members[point.cluster, point.vm_set.id]
-        return [vdi for vdi in point.vm_set.data_disks if vdi not in listed]
+        listed = self._listed(point, point.vm_set)
+        return [vdi for vdi in point.vm_set.needed if vdi not in listed]
 
     def lacks_state(self, point: Point) -> bool:
         """Return whether a point's set has a state disk that has not reached the target."""
@@ -108,7 +120,7 @@ class Sets:
         """Return whether a sibling depends on this set, having no later point outside of sets."""
         if not (point.vm_set and vm_of(point)) or self.has_left_vm(point):
             return False
-        others = set(point.vm_set.data_disks) - {point.vdi}
+        others = set(point.vm_set.data_disks) - {point.vdi, *point.vm_set.shared}
         newest = (self._newest_fitting.get((point.cluster, vdi), point) for vdi in others)
         return any(_shows_siblings(each) and each.disk not in self._deleted for each in newest)
 
@@ -119,7 +131,8 @@ class Sets:
             for points in self.disks
             if not self.fits(points[-1])
             for point in points
-            for vdi in (point.vm_set.disks if point.vm_set else ())
+            if point.vm_set
+            for vdi in (*point.vm_set.disks, *point.vm_set.shared)
         }
 
     def kept(
@@ -157,8 +170,12 @@ class Sets:
 
     def lacking(self, point: Point) -> str:
         """Name the disks that a point's set lacks."""
-        others = {vdi: self._newest.get((point.cluster, vdi)) for vdi in self.missing(point)}
-        return _some([other.name if other else f"disk {vdi}" for vdi, other in others.items()])
+        names = []
+        for vdi in self.missing(point):
+            assert point.vm_set
+            other = self._newest.get((point.cluster, vdi))
+            names.append(other.name if other else point.vm_set.name_of(vdi))
+        return _some(names)
 
     def mixtures(self, chosen: Sequence[Point]) -> Iterator[str]:
         """Yield a warning for each group of points that are one VM's, but not of one instant."""
@@ -173,7 +190,10 @@ class Sets:
                     vdi for vdi in ids if vm_set.vm or not self._has_surely_parted(point, vdi)
                 )
                 whose = f"of VM {vm_set.vm}" if vm_set.vm else f"snapshotted in set {vm_set.id}"
-                groups[whose].update(filter(None, (by_id.get((point.cluster, v)) for v in ids)))
+                # A shared disk of the same run has another set, but is the one that belongs here.
+                apart = {each.id for each in self.members(point) if each.vdi in vm_set.left_out}
+                siblings = filter(None, (by_id.get((point.cluster, vdi)) for vdi in ids))
+                groups[whose].update(each for each in siblings if each.id not in apart)
             elif point.disk in self._deleted:
                 continue
             elif vmid := proxmox_vm(point.name):

@@ -2,7 +2,7 @@
 
 Always holds:
 - A VM that fails or hangs delays the others only until a time limit.
-- A state disk is never the first of its VM's disks to get a snapshot.
+- A state disk is never the first of its VM's own disks to get a snapshot.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from sheepfs.api.schedules.host_requests import Saving
 from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
+from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.vm_sets import VmSet, is_state_disk
@@ -67,6 +68,12 @@ async def save_states(client: Client, vms: Sequence[Vm]) -> dict[str, Vm]:
         )
         for vm in vms
     }
+
+
+async def rivals(client: Client, schedule: ScheduleRecord) -> list[ScheduleRecord]:
+    """Return the active schedules with the same target as this one, or like it with none."""
+    schedules = [each.schedule for each in await status.list_all(client)]
+    return [e for e in schedules if e.backup == schedule.backup and not (e.paused or e.standby)]
 
 
 def unsaved_warning(vm: Vm) -> str:
@@ -127,11 +134,9 @@ class Capture:
             or disk.name in failing
             or self._own.busy.keys() & {disk.id, ("snapshot", disk.id)}
         }
-        has_rivals = target and self._found.vms
-        schedules = [e.schedule for e in await status.list_all(self._client)] if has_rivals else []
-        others = [each for each in schedules if each.backup == target and not each.paused]
+        others = await rivals(self._client, self._schedule) if target and self._found.vms else []
         users = await attachments.users(self._client.catalog)
-        return grouping.plan(covered, self._found, users, others, troubled)
+        return grouping.plan(covered, self._found, users, others, troubled, run.tag)
 
     def _reserve(self, disks: Sequence[VdiInfo]) -> None:
         """Reserve the disks that need a snapshot, and that no earlier run is still trying."""
@@ -154,12 +159,15 @@ class Capture:
         return [left for group in groups if (left := group.only(self._releases)).disks]
 
     def _is_begun(self, group: Group) -> bool:
-        return any(disk.id in self._taken for disk in group.disks)
+        state = group.vm.state if group.vm else None
+        disks = group.disks or ([state] if state else [])
+        return any(disk.id in self._taken for disk in disks)
 
     async def _take_place(self, families: list[list[Group]]) -> None:
         """Snapshot the sets of one mount, or the free ones of one host."""
         new = [group for family in families for group in family if not self._is_begun(group)]
-        due = [group.vm for group in self._left(new) if group.vm and self._schedule.backup]
+        waiting = [*self._left(new), *(group for group in new if not group.disks)]
+        due = [group.vm for group in waiting if group.vm and self._schedule.backup]
         saved = await save_states(self._client, due)
         families = [self._left([self._with_state(g, saved) for g in each]) for each in families]
         if not (groups := [group for family in families for group in family]):

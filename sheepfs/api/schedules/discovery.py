@@ -2,7 +2,7 @@
 
 Always holds:
 - A host that does not answer takes no disk out of its VM.
-- A disk that several VMs use is one VM's own, because its snapshot can record only one set.
+- A disk that several VMs use belongs to none of them.
 Source: docs/internals/finding-vms.md.
 """
 
@@ -25,6 +25,8 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.names import folder_of
 from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
 
+_NOT_REPORTED = "no host described it, so it may have had more disks than these"
+
 
 @dataclass(frozen=True, slots=True)
 class Vm:
@@ -37,7 +39,7 @@ class Vm:
     host: str
     """Empty if it is unknown."""
     disks: tuple[VdiInfo, ...]
-    """With their backing files; without CD images and the state disk."""
+    """All files of its devices that are in the cluster; without the state disk."""
     state: VdiInfo | None = None
     uncovered: tuple[str, ...] = ()
     """What a backup of all these disks would still lack."""
@@ -58,6 +60,16 @@ class Vm:
     def key(self) -> str:
         """See `VmSet.vm_key`."""
         return self.uuid or self.name
+
+    @property
+    def written(self) -> set[int]:
+        """The ids of the disks that it writes to."""
+        return {vdi for device in self.devices for vdi in device.written}
+
+    @property
+    def gaps_to_record(self) -> tuple[str, ...]:
+        """The value of `VmSet.gaps`."""
+        return self.gaps if self.is_reported else (*self.gaps, _NOT_REPORTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +107,8 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
                 finder.add(Vm(archive.name, archive.uuid, "", ()), ids)
     vms = sorted(finder.vms.values(), key=lambda vm: (vm.name, vm.uuid))
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
-    return Found(vms, finder.last, answered)
+    hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
+    return Found(vms, finder.last, answered, {host: finder.silence(host) for host in sorted(hosts)})
 
 
 def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
@@ -135,7 +148,8 @@ class Finder:
         self._disks = {disk.id: disk for disk in disks if is_data_disk(disk.name, disk.record)}
         self._states = states
         self._surveys = surveys
-        self._owners: dict[int, str] = {}
+        self._users: dict[int, list[str]] = {}
+        """By disk: the keys of the VMs that use it."""
         self._former: dict[str, VmSet] = {}
         """Each VM's newest set."""
         for vm_set in last.values():
@@ -148,24 +162,28 @@ class Finder:
 
     def unclaimed(self) -> list[VdiInfo]:
         """Return the disks of no VM so far."""
-        return [disk for vdi, disk in self._disks.items() if vdi not in self._owners]
+        return [disk for vdi, disk in self._disks.items() if vdi not in self._users]
 
     def add(self, vm: Vm, ids: Iterable[int]) -> None:
         """Add a VM with these disks, unless it is known already or none of them exists."""
         disks = sorted(self._existing(ids), key=lambda disk: disk.name)
         if not disks or vm.key in self.vms:
             return
-        shared = [disk for disk in disks if self._owners.setdefault(disk.id, vm.key) != vm.key]
-        texts = [f"{disk.name} is shared, and is backed up with another VM" for disk in shared]
-        if vm.unsaved:
-            texts.append(f"its definition cannot be saved: {vm.unsaved}")
+        gaps = [device.gap for device in vm.devices if device.gap and not device.is_excluded]
+        gaps = list(dict.fromkeys([*gaps, *vm.gaps]))
+        unsaved = [f"its definition cannot be saved: {vm.unsaved}"] if vm.unsaved else []
         self.vms[vm.key] = replace(
             vm,
             disks=tuple(disks),
             state=self._states.get(state_disks.name_of(vm.key)),
-            uncovered=(*vm.uncovered, *texts),
-            shared=frozenset(disk.id for disk in shared),
+            uncovered=(*gaps, *vm.uncovered, *unsaved),
+            gaps=tuple(gaps),
         )
+        for disk in disks:
+            users = self._users.setdefault(disk.id, [])
+            users.append(vm.key)
+            for key in (users[0], vm.key) if users[1:] else ():
+                self.vms[key] = replace(self.vms[key], shared=self.vms[key].shared | {disk.id})
 
     def _existing(self, ids: Iterable[int]) -> list[VdiInfo]:
         return [self._disks[vdi] for vdi in sorted(set(ids)) if vdi in self._disks]
@@ -182,7 +200,7 @@ class Finder:
                     found[vm.uuid or vm.name][host] = vm
         return found
 
-    def _silence(self, host: str) -> str:
+    def silence(self, host: str) -> str:
         """Return why a host's VMs are unknown; empty if they are known."""
         if host not in self._surveys:
             return host and host_requests.no_service(host)
@@ -201,18 +219,13 @@ class Finder:
         return bool(vm_set.uuid) and vm_set.vm not in vmids
 
     def _add_domains(self) -> None:
-        chosen = [self._choose(uuid, hosts) for uuid, hosts in self._sightings(DOMAIN).items()]
-        # A shared disk goes to a VM that writes it, then to one that runs, then to its last owner.
-        claims = []
-        for vm, seen in chosen:
-            for vdi in (*seen.written, *seen.read):
-                rank = vdi in seen.written, seen.is_running, self._was_of(vdi, vm.key)
-                claims.append((rank, vm.key, vdi))
-        for _, key, vdi in sorted(claims, reverse=True):
-            self._owners.setdefault(vdi, key)
-        for vm, seen in chosen:
-            former = self._former_disks(vm.key) if vm.unsaved else []
-            self.add(vm, (*seen.written, *seen.read, *former))
+        for uuid, hosts in self._sightings(DOMAIN).items():
+            vm, seen = self._choose(uuid, hosts)
+            ids = [*seen.written, *seen.read]
+            if vm.unsaved and (former := self._former.get(uuid)):
+                vm = replace(vm, devices=(*vm.devices, *_devices_of(former)))
+                ids += self._former_disks(uuid)
+            self.add(vm, ids)
 
     def _choose(self, uuid: str, hosts: Mapping[str, Sighting]) -> tuple[Vm, Sighting]:
         """Choose among a domain's hosts. Only the one where it ran last has its current state."""
@@ -224,15 +237,13 @@ class Finder:
 
         host = max(hosts, key=rank)
         seen, unsaved = hosts[host], ""
-        if not seen.is_running and (unsaved := self._silence(holder or former.host)):
+        if not seen.is_running and (unsaved := self.silence(holder or former.host)):
             host = holder or former.host
         elif set(self._former_disks(uuid)).difference(seen.written, seen.read):
             unsaved = seen.error
-        texts = [f"{source} is not a disk of this cluster" for source in seen.outside]
-        if seen.error and seen.error != unsaved:
-            texts.append(seen.error)
-        vm = Vm(seen.name, uuid, host, (), uncovered=tuple(texts), unsaved=unsaved)
-        return replace(vm, local_id="" if unsaved else uuid), seen
+        gaps = (seen.error,) if seen.error and seen.error != unsaved else ()
+        vm = Vm(seen.name, uuid, host, (), gaps=gaps, unsaved=unsaved)
+        return replace(_described(vm, seen), local_id="" if unsaved else uuid), seen
 
     def _add_remembered(self, sets: Iterable[VmSet]) -> None:
         """Add VMs that no host reports. Pacemaker's domains, for example, vanish when they stop."""
@@ -241,11 +252,17 @@ class Finder:
         moved = {vdi for vdi, disk in self._disks.items() if proxmox_vm(disk.name) in vmids}
         for former in sets:
             ids = [vdi for vdi in self._former_disks(former.vm_key) if vdi not in moved]
-            own = [v for v in ids if v not in self._owners and self._was_of(v, former.vm_key)]
+            own = [v for v in ids if v not in self._users and self._was_of(v, former.vm_key)]
             if own:
-                vm = Vm(former.vm, former.uuid, self._holder_of(own) or former.host, ())
+                host = self._holder_of(own) or former.host
+                if not self.silence(host):
+                    ids = [vdi for vdi in ids if vdi in former.shared or not self._is_written(vdi)]
+                vm = Vm(former.vm, former.uuid, host, (), devices=_devices_of(former))
                 has_state = bool(former.uuid or former.state)
                 self.add(self._unreported(vm, own, has_state=has_state), ids)
+
+    def _is_written(self, vdi: int) -> bool:
+        return any(vdi in self.vms[key].written for key in self._users.get(vdi, ()))
 
     def _add_proxmox(self) -> None:
         by_vmid: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
@@ -265,13 +282,17 @@ class Finder:
                 host = _claimant(hosts, ids) or self._holder_of(ids) or former.host
                 vm = Vm(vmid, uuid, host, ())
                 if host in hosts:
-                    self.add(replace(vm, local_id=vmid), ids)
+                    seen = hosts[host]
+                    vm = replace(vm, local_id=vmid, gaps=(seen.error,) if seen.error else ())
+                    self.add(_described(vm, seen), (*ids, *seen.written, *seen.read))
                 else:
+                    vm = replace(vm, devices=_devices_of(former))
+                    ids += former.shared
                     self.add(self._unreported(vm, ids, has_state=True), ids)
 
     def _unreported(self, vm: Vm, ids: Sequence[int], *, has_state: bool) -> Vm:
         """Describe a VM that no host reports. That is a fault only if its state may be changing."""
-        unsaved = self._silence(vm.host) if has_state else ""
+        unsaved = self.silence(vm.host) if has_state else ""
         if self._holder_of(ids) and state_disks.name_of(vm.key) in self._states:
             unsaved = unsaved or f"{vm.host} uses its disks, but does not know the VM"
         texts = () if unsaved else ("no host reports its definition",)
@@ -303,10 +324,29 @@ class Finder:
         for name, hosts in self._sightings(AGENT).items():
             holder = self._holder_of(vdi for seen in hosts.values() for vdi in seen.written)
             host = holder if holder in hosts else min(hosts)
-            disks = self._existing(vdi for vdi in hosts[host].written if vdi not in self._owners)
+            disks = self._existing(vdi for vdi in hosts[host].written if vdi not in self._users)
             texts = ("its definition is not saved, as neither libvirt nor Proxmox VE runs it",)
             ids = [disk.id for disk in disks if _holder(disk) in ("", host)]
             self.add(Vm(name, "", host, (), uncovered=texts), ids)
+
+
+def _described(vm: Vm, seen: Sighting) -> Vm:
+    """Return a VM with what its host has told."""
+    devices = tuple(seen.all_devices())
+    return replace(vm, devices=devices, is_reported=not vm.unsaved, is_running=seen.is_running)
+
+
+def _devices_of(former: VmSet) -> tuple[Device, ...]:
+    """Return a VM's devices as far as its last set shows them."""
+    chained = {vdi for chain in former.chains for vdi in chain}
+    single = [(vdi,) for vdi in (*former.data_disks, *former.left_out) if vdi not in chained]
+    only_read = set(former.shared).difference(former.shared_written)
+    chains = filter(None, (*former.chains, *single))
+    return (
+        *(Device("", its, () if its[0] in only_read else its[:1]) for its in chains),
+        *(Device("", gap=text) for text in former.gaps if text != _NOT_REPORTED),
+        *(Device("", gap=text, is_excluded=True) for text in former.excluded),
+    )
 
 
 def _claimant(hosts: Mapping[str, Sighting], ids: Sequence[int]) -> str:

@@ -5,12 +5,13 @@ Source: docs/internals/finding-vms.md.
 
 from __future__ import annotations
 
+import secrets
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import unfinished
+from sheepfs.api.schedules import coverage, unfinished
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.schedules.taking import MAX_GROUP, split
@@ -70,6 +71,7 @@ def plan(
     users: Mapping[int, str],
     others: Sequence[ScheduleRecord] = (),
     troubled: Collection[int] = (),
+    run: str = "",
 ) -> list[Group]:
     """Divide disks into sets, still without state disks.
 
@@ -78,19 +80,22 @@ def plan(
         others: the other schedules that back up to the same target.
         troubled: the disks that will probably fail. Unless their VM is known, they get a set of
             their own.
+        run: the value of `VmSet.run`; empty: a new one.
     """
     left, groups = {disk.id: disk for disk in covered}, []
+    all_ids, run = set(left), run or secrets.token_hex(8)
+    shared = {vdi for vm in found.vms for vdi in vm.shared if vdi in left}
+    written = {vdi for vm in found.vms for vdi in vm.written if vdi in shared}
     for vm in found.vms:
-        own = [disk for disk in vm.disks if disk.id not in vm.shared]
-        if disks := tuple(left.pop(disk.id) for disk in own if disk.id in left):
-            ids = {disk.id for disk in disks}
-            theirs = [{disk.id for disk in own if each.matches(disk.name)} for each in others]
-            # Otherwise a restore would prefer this newer set to one that has more of the VM.
-            listed = ids.union(*(more for more in theirs if more > ids))
-            left_out = tuple(disk.id for disk in vm.disks if disk.id not in listed)
-            vm_set = VmSet(tuple(sorted(listed)), vm.name, vm.uuid, vm.host, left_out=left_out)
+        if coverage.has_set(vm, all_ids):
+            # If all its disks are shared, only its state disk records the set.
+            disks = tuple(left.pop(d.id) for d in vm.disks if d.id in left and d.id not in shared)
             holder = next((users[disk.id] for disk in disks if disk.id in users), "")
+            vm_set = replace(_set_of(vm, all_ids, written, others), run=run)
             groups.append(Group(disks, vm_set, holder, vm))
+    for vdi in sorted(shared):
+        vm_set = VmSet((vdi,), run=run, shared=(vdi,))
+        groups.append(Group((left.pop(vdi),), vm_set, users.get(vdi, "")))
     for holder, together in _without_vm(left, found.last_sets, users):
         for part in split(together):
             ids = {disk.id for disk in part}
@@ -98,6 +103,32 @@ def plan(
                 vm_set = VmSet(tuple(sorted(some)), left_out=tuple(sorted(ids - some)))
                 groups.append(Group(tuple(part), vm_set, holder).only(some))
     return groups
+
+
+def _set_of(
+    vm: Vm, covered: set[int], written: set[int], others: Sequence[ScheduleRecord]
+) -> VmSet:
+    """Return a VM's set. `written` has the shared disks to which any VM writes."""
+    ids = {disk.id for disk in vm.disks if disk.id in covered} - vm.shared
+    shared = tuple(sorted(vm.shared & covered))
+    theirs = (coverage.of_vm(vm, each) - vm.shared for each in others)
+    # Otherwise a restore would prefer this newer set to one that has more of the VM.
+    listed = ids.union(*(more for more in theirs if more > ids))
+    present = listed.union(shared)
+    chains = (device.disks for device in vm.devices if device.disks[1:])
+    return VmSet(
+        tuple(sorted(listed)),
+        vm.name,
+        vm.uuid,
+        vm.host,
+        left_out=(*(disk.id for disk in coverage.left_out(vm, present)), *shared),
+        shared=shared,
+        shared_written=tuple(vdi for vdi in shared if vdi in written),
+        chains=tuple(dict.fromkeys(chains)),
+        gaps=vm.gaps_to_record,
+        excluded=coverage.excluded(vm, present),
+        names=tuple((disk.id, disk.name) for disk in vm.disks),
+    )
 
 
 def _without_vm(
@@ -127,20 +158,38 @@ def _connect(links: Iterable[Collection[int]]) -> dict[int, int]:
 
 
 def related(groups: Sequence[Group]) -> list[list[Group]]:
-    """Join the groups that need each other's disks, where one transaction can take them."""
-    roots = _connect((*group.vm_set.disks, *group.vm_set.left_out) for group in groups)
-    families: dict[int, list[Group]] = defaultdict(list)
-    for group in groups:
-        families[roots[group.vm_set.disks[0]]].append(group)
+    """Join the groups that share disks, where one transaction can take them.
+
+    If it cannot, only those stay together whose shared disks are written. A template is the same
+    at every instant.
+    """
     joined = []
-    for family in families.values():
-        holders = {group.holder for group in family} - {""}
-        with_states = len(disks_of(family)) + sum(bool(group.vm) for group in family)
-        if len(holders) <= 1 and with_states <= MAX_GROUP:
-            joined.append([replace(group, holder=min(holders, default="")) for group in family])
-        else:
-            joined += [[group] for group in family]
+    for family in _linked(groups, lambda vm_set: vm_set.shared):
+        parts = [family] if _fits(family) else _linked(family, lambda each: each.shared_written)
+        for part in parts:
+            if _fits(part):
+                holder = max(group.holder for group in part)
+                joined.append([replace(group, holder=holder) for group in part])
+            else:
+                joined += [[group] for group in part]
     return joined
+
+
+def _linked(groups: Sequence[Group], links: Callable[[VmSet], Sequence[int]]) -> list[list[Group]]:
+    """Divide groups into those that are connected by the disks that `links` returns."""
+    # A negative number stands for each group, as it may have no disk of its own.
+    ids = [(~n, *group.vm_set.disks, *links(group.vm_set)) for n, group in enumerate(groups)]
+    roots = _connect(ids)
+    families: dict[int, list[Group]] = defaultdict(list)
+    for number, group in enumerate(groups):
+        families[roots[~number]].append(group)
+    return list(families.values())
+
+
+def _fits(family: Sequence[Group]) -> bool:
+    holders = {group.holder for group in family} - {""}
+    with_states = len(disks_of(family)) + sum(bool(group.vm) for group in family)
+    return len(holders) <= 1 and with_states <= MAX_GROUP
 
 
 def batched(families: Sequence[list[Group]], most: int) -> list[list[Group]]:

@@ -108,6 +108,13 @@ def _recorded_if_whole(group: Group, found: Found, existing: set[int]) -> Group:
         elif unfinished.among([*vm.disks, vm.state]):
             note(f"this is no backup of the whole VM {vm.name}: {unfinished.PROBLEM}")
             is_whole = False
+        else:
+            unnamed = vm.shared.intersection(group.vm_set.left_out).difference(group.vm_set.shared)
+            gaps = [f"{disk.name} was not named" for disk in vm.disks if disk.id in unnamed]
+            for gap in (*vm.gaps, *gaps):
+                note(f"the backup of VM {vm.name} has a gap: {gap}")
+    elif group.vm_set.shared:
+        pass  # The sets of its VMs find it by its own.
     elif len(group.disks) == 1 and (last := found.last_sets.get(group.disks[0].id)):
         # Its VM is unknown, and may have any of the disks that were last snapshotted with it.
         is_whole = bool(last.vm) or len(existing.intersection(last.disks)) == 1
@@ -146,6 +153,8 @@ class Run:
             self.items[each.name] = each.id
             of_vms = (group for group in self._waiting.get(each.id, ()) if group.vm)
             self.items |= {disk.name: disk.id for disk in grouping.disks_of(of_vms)}
+        # What remains are the state disks of VMs that have only shared disks.
+        self.items |= {disk.name: disk.id for each in families for disk in grouping.disks_of(each)}
 
     async def back_up(self, item: int) -> BackedUp:
         """Back up one of `items`. Raises SheepError, after which the others can follow."""

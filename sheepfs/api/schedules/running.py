@@ -20,6 +20,7 @@ from sheepfs.api import doubts
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.schedules import (
+    coverage,
     discovery,
     expiry,
     grouping,
@@ -30,7 +31,7 @@ from sheepfs.api.schedules import (
     state_disks,
     taking,
 )
-from sheepfs.api.schedules.capturing import Capture
+from sheepfs.api.schedules.capturing import Capture, rivals
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome
 from sheepfs.api.schedules.records import (
@@ -211,8 +212,10 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     if schedule.backup:
         await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
     found = await discovery.search(client, await taking.snapshots_near(client, schedule))
+    others = await rivals(client, schedule) if any(vm.shared for vm in found.vms) else []
+    disks = coverage.with_joined(disks, found.vms, schedule, others)
     ids = {disk.id for disk in disks}
-    states = [vm.state for vm in found.vms if vm.state and any(d.id in ids for d in vm.disks)]
+    states = [vm.state for vm in found.vms if vm.state and coverage.has_set(vm, ids)]
     expected = [disk for disk in (*disks, *states) if not disk.record.doubt]
     large = [vm.name for vm in found.vms if schedule.backup and grouping.is_too_large(vm, ids)]
     outcome.too_large = some_of(large) if large else ""

@@ -69,7 +69,8 @@ class Taker:
                 marks[OWN_TAG] = self.tag
             if vm_set := recorded.get(disk.id):
                 marks |= {VM_SET: vm_set.encode(), UNSAVED: self.unsaved.get(vm_set.vm_key, "")}
-                if vm_set.vm and any(v in self.sets and v not in ids for v in vm_set.disks):
+                siblings = (*vm_set.disks, *vm_set.shared_written)
+                if vm_set.vm and any(v in self.sets and v not in ids for v in siblings):
                     marks[FLAW] = flaw or PARTED
             attributes = {**disk.attributes, **{key: text for key, text in marks.items() if text}}
             wanted[disk.id] = Wanted(self.tag, Birth(attributes=attributes))
@@ -170,15 +171,17 @@ def _shared(one: str, other: str) -> int:
 async def snapshots_near(client: Client, schedule: ScheduleRecord | None) -> list[SnapshotInfo]:
     """Return at least the snapshots of the disks, also deleted, that a schedule matches, or all.
 
-    Those of their VMs' state disks are included.
+    Those of their VMs' state disks, and of the disks that have joined their sets, are included.
     """
     names = await client.catalog.names.all() if schedule else {}
     disks = [vdi for vdi, name in names.items() if schedule and schedule.matches(name)]
     if not 0 < len(disks) < MIN_SHARE * len(names):
         return await snapshots.list_all(client)
     found = [each for vdi in disks for each in await snapshots.list_all(client, vdi)]
-    states = {vm_set.state for each in found if (vm_set := VmSet.of(each.record.attributes))}
-    for vdi in sorted(states.difference(disks, [0])):
+    sets = [vm_set for each in found if (vm_set := VmSet.of(each.record.attributes))]
+    if any(vm_set.shared for vm_set in sets):  # The set of a shared disk does not name its VMs.
+        return await snapshots.list_all(client)
+    for vdi in sorted({v for each in sets if each.vm for v in each.disks}.difference(disks)):
         found += await snapshots.list_all(client, vdi)
     return found
 

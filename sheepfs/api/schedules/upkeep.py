@@ -151,6 +151,8 @@ class Upkeep:
             )  # fmt: skip
             # What the rules drop from some of a disk's points, they also drop from all.
             surplus = drop(list(made))
+            if any(_is_shared(snapshots[backup]) for backup in surplus):
+                continue  # Only a prune sees which VMs still need those points.
             # The same holds for the complete sets of its VM.
             vm = vms.get(next(reversed(made)), "")
             if set(surplus) - set(drop([backup for backup in made if vms.get(backup) == vm])):
@@ -237,11 +239,18 @@ def _vms_of_complete(disks: list[dict[str, SnapshotInfo]]) -> dict[str, str]:
             if vm_set := VmSet.of(each.record.attributes):
                 sets[backup] = vm_set
                 present[vm_set.id].add(each.vdi_id)
+                present[vm_set.run].add(each.vdi_id)
     return {
         backup: vm_set.vm_key
         for backup, vm_set in sets.items()
         if present[vm_set.id].issuperset(vm_set.disks)
+        if present[vm_set.run].issuperset(vm_set.shared)
     }
+
+
+def _is_shared(snapshot: SnapshotInfo) -> bool:
+    vm_set = VmSet.of(snapshot.record.attributes)
+    return vm_set is not None and snapshot.vdi_id in vm_set.shared
 
 
 def _shows_pins(listing: Listing) -> bool:

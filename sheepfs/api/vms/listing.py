@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import trio
@@ -11,7 +11,7 @@ import trio
 from sheepfs.api import snapshots
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import discovery, grouping, status, taking, unfinished
+from sheepfs.api.schedules import coverage, discovery, grouping, status, taking, unfinished
 from sheepfs.api.schedules.discovery import Vm
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.api.text import some_of
@@ -86,7 +86,8 @@ def _with_new_disks(
     info: VmInfo, vm: Vm, backed_up: set[int], schedules: Mapping[str, ScheduleRecord]
 ) -> VmInfo:
     """Name the disks that were added after the last backup, and wait for their schedule."""
-    new = [d.name for d in vm.disks if d.id not in backed_up and _covering(d.name, schedules)]
+    covering = _covering(vm, schedules)
+    new = [disk.name for disk in vm.disks if disk.id not in backed_up and disk.id in covering]
     if not (new and info.last_backup):
         return info
     return replace(info, uncovered=(*info.uncovered, f"no backup has {some_of(new)} yet"))
@@ -94,13 +95,17 @@ def _with_new_disks(
 
 def _recorded(vm: Vm, by_disk: Mapping[int, tuple[float, VmSet | None]]) -> float | None:
     """Return the time of a VM's newest backup, if the cluster's records show it complete."""
-    own = [by_disk[disk.id] for disk in vm.disks if disk.id in by_disk and disk.id not in vm.shared]
+    ids = [disk.id for disk in vm.disks if disk.id not in vm.shared]
+    ids = ids or ([vm.state.id] if vm.state else [])
+    own = [by_disk[vdi] for vdi in ids if vdi in by_disk]
     _, vm_set = max(own, key=lambda each: each[0], default=(0.0, None))
     if vm_set is None or vm_set.vm_key != vm.key:
         return None
     members = [by_disk.get(vdi, (0.0, None)) for vdi in vm_set.disks]
-    is_complete = all(other and other.id == vm_set.id for _, other in members)
-    return min(created for created, _ in members) if is_complete else None
+    shared = [by_disk.get(vdi, (0.0, None)) for vdi in vm_set.shared]
+    has_members = all(other and other.id == vm_set.id for _, other in members)
+    has_shared = all(other and other.run == vm_set.run for _, other in shared)
+    return min(created for created, _ in members) if has_members and has_shared else None
 
 
 async def _read(client: Client, target: str, keys: set[str]) -> dict[str, saved.SavedVm]:
@@ -113,7 +118,8 @@ async def _read(client: Client, target: str, keys: set[str]) -> dict[str, saved.
 
 def _describe(vm: Vm, schedules: Mapping[str, ScheduleRecord]) -> VmInfo:
     own = [disk.name for disk in vm.disks if disk.id not in vm.shared]
-    uncovered = [*_schedule_gaps(own, schedules), *vm.uncovered]
+    covering = _covering(vm, schedules)
+    uncovered = [*_schedule_gaps(vm, covering, schedules), *vm.uncovered]
     if vm.state is None:
         uncovered.append("no definition is saved")
     if grouping.is_too_large(vm, {disk.id for disk in vm.disks}):
@@ -121,23 +127,28 @@ def _describe(vm: Vm, schedules: Mapping[str, ScheduleRecord]) -> VmInfo:
         uncovered.insert(0, f"{why}: restore them by name, with sheepctl backup restore")
     if unfinished.among([*vm.disks, vm.state]):
         uncovered.insert(0, unfinished.PROBLEM)
-    return VmInfo(vm.name, vm.uuid, vm.host, tuple(d.name for d in vm.disks), tuple(uncovered))
+    names, excluded = tuple(disk.name for disk in vm.disks), coverage.excluded(vm, covering)
+    return VmInfo(vm.name, vm.uuid, vm.host, names, tuple(uncovered), excluded=excluded)
 
 
-def _covering(disk: str, schedules: Mapping[str, ScheduleRecord]) -> set[str]:
-    """Return the schedules that back a disk up, or that receive it from another site's backups."""
-    return {
-        name
-        for name, each in schedules.items()
-        if (each.backup or (each.standby and not each.promoted)) and each.matches(disk)
-    }
+def _covering(vm: Vm, schedules: Mapping[str, ScheduleRecord]) -> dict[int, set[str]]:
+    """Return by disk the schedules that back it up, or receive it from another site's backups."""
+    found: dict[int, set[str]] = {}
+    for name, each in schedules.items():
+        if each.backup or (each.standby and not each.promoted):
+            others = [e for e in schedules.values() if e.backup == each.backup and not e.paused]
+            for vdi in coverage.of_vm(vm, each, others if each.backup else ()):
+                found.setdefault(vdi, set()).add(name)
+    return found
 
 
-def _schedule_gaps(disks: Sequence[str], schedules: Mapping[str, ScheduleRecord]) -> Iterator[str]:
-    covering = {disk: _covering(disk, schedules) for disk in disks}
-    if bare := [disk for disk, names in covering.items() if not names]:
-        yield f"no schedule backs up {some_of(bare)}"
-    if not (some := [names for names in covering.values() if names]):
+def _schedule_gaps(
+    vm: Vm, covering: Mapping[int, set[str]], schedules: Mapping[str, ScheduleRecord]
+) -> Iterator[str]:
+    if bare := coverage.left_out(vm, covering):
+        yield f"no schedule backs up {some_of([disk.name for disk in bare])}"
+    wanted = coverage.left_out(vm, covered=())
+    if not (some := [covering[disk.id] for disk in wanted if disk.id in covering]):
         return
     if not (common := set.intersection(*some)):
         names = some_of(set.union(*some))

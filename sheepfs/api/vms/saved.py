@@ -153,7 +153,7 @@ def _describe(members: Sequence[Point], names: dict[str, str], earlier_state: st
     uncovered += [*vm_set.gaps, *_left_out(vm_set, first.cluster, names)]
     own = [point for point in members if point.vdi not in vm_set.shared] or members
     return VmBackup(
-        id=vm_set.id,
+        id=vm_set.backup_id,
         name=vm_set.vm,
         uuid=vm_set.uuid,
         host=vm_set.host,
