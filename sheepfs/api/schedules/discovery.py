@@ -253,8 +253,9 @@ class Finder:
         for former in sets:
             ids = [vdi for vdi in self._former_disks(former.vm_key) if vdi not in moved]
             own = [v for v in ids if v not in self._users and self._was_of(v, former.vm_key)]
-            if own:
-                host = self._holder_of(own) or former.host
+            host = self._holder_of(own) or former.host
+            has_only_shared = bool(former.shared) and set(former.data_disks) <= set(former.shared)
+            if own or (has_only_shared and self.silence(host)):
                 if not self.silence(host):
                     ids = [vdi for vdi in ids if vdi in former.shared or not self._is_written(vdi)]
                 vm = Vm(former.vm, former.uuid, host, (), devices=_devices_of(former))
