@@ -129,7 +129,7 @@ def overlay(path, backing, kind):
 
 @needs("virsh")
 @needs("qemu-img")
-async def test_a_stopped_domain_has_its_backing_files_but_no_cd(tmp_path):
+async def test_a_stopped_domain_has_its_backing_files_and_its_cd(tmp_path):
     overlay(tmp_path / "top", "middle", "qcow2")
     overlay(tmp_path / "middle", "base", "raw")
     overlay(tmp_path / "base", "iso", "raw")  # A raw disk may hold anything.
@@ -146,7 +146,7 @@ async def test_a_stopped_domain_has_its_backing_files_but_no_cd(tmp_path):
         <pool type='dir'><name>p</name><target><path>{tmp_path}</path></target></pool></node>""")
     found = await local_vms.survey(Hypervisor(f"test://{tmp_path}/node.xml"), disks)
     (vm,), ids = found.vms, [each.id for each in disks]
-    assert (vm.written, vm.read, vm.outside) == (ids[:1], ids[1:3], ["/dev/other"])
+    assert (vm.written, vm.read, vm.outside) == (ids[:1], ids[1:], ["vdb"])
     assert not vm.is_running
     archive = vm_archive.Archive.decode(found.packers[vm.uuid]("cluster"))
     assert archive.disks["p/top"] == (ids[0], "top")

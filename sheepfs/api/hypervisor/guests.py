@@ -46,8 +46,8 @@ class Domain:
     xml: str = field(repr=False)
     """Its definition, with passwords."""
     is_running: bool
-    disks: Sequence[ElementTree.Element]
-    """Those that it has now, and then those of its next start; without CD and floppy drives."""
+    definitions: Sequence[ElementTree.Element]
+    """The one that it runs with, if it runs, and then that of its next start."""
     pools: Mapping[str, str]
     """The directory of each storage pool."""
 
@@ -118,15 +118,12 @@ class Hypervisor:
         for text in re.split(r"^(?=<domain[ >])", said, flags=re.MULTILINE)[1:]:
             defined = _parsed(text)
             name, uuid = defined.findtext("name", ""), defined.findtext("uuid", "")
-            disks = [
-                disk
-                for each in (live.get(uuid, defined), defined)
-                for disk in each.iterfind("devices/disk")
-                if disk.get("device") not in ("cdrom", "floppy")
-            ]
-            found.append(Domain(name, uuid, text.strip() + "\n", uuid in live, disks, folders))
-        sources = (s for each in found for d in each.disks for s in d.iterfind(".//source[@pool]"))
-        names = {source.attrib["pool"] for source in sources}
+            both = [live[uuid], defined] if uuid in live else [defined]
+            found.append(Domain(name, uuid, text.strip() + "\n", uuid in live, both, folders))
+        if len(found) < len(uuids) or len(live) < len(running & uuids):
+            await self._virsh("list --uuid")  # Either a domain has just gone, or libvirt has.
+        definitions = (definition for each in found for definition in each.definitions)
+        names = {s.attrib["pool"] for d in definitions for s in d.iterfind(".//source[@pool]")}
         for pool in await self._described("pool-dumpxml --pool", names):
             folders[pool.findtext("name", "")] = pool.findtext("target/path", "")
         return found

@@ -3,62 +3,165 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+import re
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from xml.etree.ElementTree import Element
 
+from sheepfs.api.hypervisor import libvirt_elements as elements
 from sheepfs.api.hypervisor import vm_archive
 from sheepfs.api.hypervisor.guests import Domain
-from sheepfs.api.hypervisor.image_files import ImageFiles, backing_file
-from sheepfs.api.hypervisor.sightings import Sighting
+from sheepfs.api.hypervisor.image_files import ImageFiles, Parts
+from sheepfs.api.hypervisor.image_links import BACKING, DATA, RAW
+from sheepfs.api.hypervisor.libvirt_elements import QEMU
+from sheepfs.api.hypervisor.sightings import Device, Sighting
 
-_MAX_CHAIN = 200
+PCI_DEVICES = Path("/sys/bus/pci/devices")
+_PCI_CLASSES_WITHOUT_DATA = ("0x02", "0x03", "0x04", "0x12")
+"""Network cards, graphics cards, sound cards and accelerators."""
+_REASONS = {
+    "filesystem": "no backup has the files of this shared directory",
+    "hostdev": "no backup has what this device of the host stores",
+    "redirdev": "no backup has what this redirected USB device stores",
+    "tpm": "no backup has the state of a TPM that libvirt does not emulate itself",
+    "nvram": "no backup has UEFI variables that are not in a file",
+    f"{QEMU}commandline": "these extra arguments for QEMU may add storage that no backup has",
+    f"{QEMU}override": "these overridden properties may add storage that no backup has",
+}
+_UNKNOWN = "sheepfs does not know this part of the definition, which may hold data"
+_PATH_IN_ARGUMENT = re.compile(r"""(?:^|[=:]\s*"?)(/[^,"]+)""")
 
 
 def read(files: ImageFiles, domain: Domain, logs: str, vm: Sighting) -> Callable[[str], bytes]:
-    """Fill in the disks that a domain has now or at its next start, and return its packer."""
+    """Fill in the devices that a domain has now or at its next start, and return its packer."""
     with suppress(OSError):
         vm.last_run = os.stat(f"{logs}/{vm.name}.log").st_mtime
-    ids: dict[str, int] = {}
-    seen = set[str]()
-    for device in domain.disks:
-        is_written = device.find("readonly") is None
-        try:
-            for source, path in _chain(device, domain.pools):
-                if source in seen:
-                    break
-                seen.add(source)
-                if disk := files.disk_at(path) if path else None:
-                    ids[source] = disk.id
-                    (vm.written if is_written else vm.read).append(disk.id)
-                else:
-                    vm.outside.append(source)
-                is_written = False
-        except OSError as error:
-            vm.error = f"{error.filename or 'a disk'} cannot be read: {error.strerror}"
+    reader = _Reader(files, domain.pools, elements.excluded_names(domain.definitions[-1]), vm)
+    for definition in domain.definitions:
+        for element in elements.holders(definition):
+            reader.add(element)
+    ids, media = reader.media | reader.needed, reader.media.keys() - reader.needed.keys()
     names = {vdi: files.disks[vdi].name for vdi in ids.values()}
-    pack = partial(vm_archive.pack_libvirt, domain.xml, ids, names=names)
+    pack = partial(vm_archive.pack_libvirt, domain.xml, ids, names=names, media=media)
     return lambda cluster: pack(cluster=cluster)
 
 
-def _chain(device: Element, pools: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield a disk and its backing files: how each is named, and its path if it is a file."""
-    path, is_qcow2 = "", False
-    for layer in (device, *device.iter("backingStore")):
-        if (source := layer.find("source")) is None:
-            return  # An empty element ends the chain.
-        path = source.get("file", "")
-        if pool := source.get("pool"):
-            path = f"{pools[pool]}/{source.get('volume')}" if pools.get(pool) else ""
-            yield f"{pool}/{source.get('volume')}", path
+class _Reader:
+    """Turns the elements of one domain into its devices.
+
+    Attributes:
+        needed, media: the ids of the cluster's disks, by their paths or by `pool/volume`.
+    """
+
+    def __init__(
+        self, files: ImageFiles, pools: Mapping[str, str], excluded: set[str], vm: Sighting
+    ) -> None:
+        self.needed: dict[str, int] = {}
+        self.media: dict[str, int] = {}
+        self._files = files
+        self._pools = pools
+        self._excluded = excluded
+        self._vm = vm
+
+    def add(self, element: Element) -> None:
+        """Add the device that an element describes, unless it turns out to hold no data."""
+        name, parts = elements.name_of(element), Parts()
+        if element.tag == "disk":
+            self._follow_disk(parts, element, name)
         else:
-            yield path or source.get("dev") or source.get("name") or "a device", path
-        is_qcow2 = bool(layer.findall("*[@type='qcow2']"))
-    # Of a stopped domain, libvirt shows no chain.
-    for _ in range(_MAX_CHAIN):
-        if not (path and is_qcow2):
+            self._follow_other(parts, element)
+        if elements.is_medium(element):
+            self.media |= parts.disks
+            if parts.disks:  # It is backed up if a schedule names it, and is not missed otherwise.
+                self._vm.add(Device(name, parts.device(name).disks, is_excluded=True))
             return
-        path, is_qcow2 = backing_file(path)
+        self.needed |= parts.disks
+        # The guest may switch to the target of a block job before the snapshots are taken.
+        for mirror in element.iterfind("mirror"):
+            self._follow_layer(parts, mirror, is_written=True)
+        device = replace(parts.device(name), is_excluded=name in self._excluded)
+        if device.disks or device.gap:
+            self._vm.add(device)
+        if parts.has_failed and not device.is_excluded:
+            self._vm.error = device.gap
+
+    def _follow_disk(self, parts: Parts, disk: Element, name: str) -> None:
+        if disk.find("transient") is None:
+            self._follow_layer(parts, disk, is_written=disk.find("readonly") is None)
+            return
+        # libvirt makes an overlay at each start, and refuses to start if a restore has left one.
+        base = disk.find("backingStore") if ".TRANSIENT" in elements.source_of(disk) else None
+        self._follow_layer(parts, disk if base is None else base, is_written=False)
+        gap = f"{name}: the disk is transient, so the guest's changes to it are not kept"
+        self._vm.add(Device(f"the changes to {name}", gap=gap, is_excluded=True))
+
+    def _follow_layer(self, parts: Parts, layer: Element, *, is_written: bool) -> None:
+        """Add an image and those below it. Where the XML names them, libvirt ignores the header."""
+        source, path = elements.source_of(layer), self._path_of(layer)
+        data, backing = layer.find("source/dataStore"), layer.find("backingStore")
         if path:
-            yield path, path
+            named = [role for role, each in ((DATA, data), (BACKING, backing)) if each is not None]
+            image_format = elements.format_of(layer)
+            self._files.follow(parts, path, image_format, is_written=is_written, overridden=named)
+            # The definition may know it as `pool/volume`.
+            parts.disks = {source if key == path else key: vdi for key, vdi in parts.disks.items()}
+        elif source:
+            parts.reasons.append(f"{_described(layer)} is not a disk of this cluster")
+        elif layer.get("type", "file") not in ("file", "block", "volume", "network", "dir"):
+            parts.reasons.append(_UNKNOWN)
+        if data is not None:
+            self._follow_layer(parts, data, is_written=is_written)
+        if backing is not None:
+            self._follow_layer(parts, backing, is_written=False)
+
+    def _path_of(self, layer: Element) -> str:
+        """Return the path of a layer that may be a disk of the cluster, or an overlay on one."""
+        source, kind = layer.find("source"), layer.get("type", "file")
+        if source is None:
+            return ""
+        if kind == "file":
+            # With `fdgroup`, QEMU gets an open file, and the path is only a label.
+            return "" if source.get("fdgroup") else source.get("file", "")
+        folder = self._pools.get(source.get("pool", ""), "")
+        path = f"{folder}/{source.get('volume')}" if folder else source.get("dev", "")
+        # A missing file may mean that the cluster is not mounted. A missing device does not.
+        is_device = kind == "block" or path.startswith("/dev/")
+        return "" if is_device and not os.path.exists(path) else path
+
+    def _follow_other(self, parts: Parts, element: Element) -> None:
+        if path := elements.path_of(element):
+            self._files.follow(parts, path, element.get("format", RAW), is_written=True)
+            if parts.disks and element.tag in ("memory", "pstore"):
+                parts.reasons.append(f"{path} is used as memory, so a snapshot may lack changes")
+        elif not _is_harmless_card(element):
+            source = elements.source_of(element) if element.tag == "filesystem" else ""
+            reason = _REASONS.get(element.tag, _UNKNOWN)
+            parts.reasons.append(f"{reason} ({source})" if source else reason)
+        # A restore of another VM has to know of the disks that extra arguments name.
+        for argument in elements.arguments_of(element):
+            for path in _PATH_IN_ARGUMENT.findall(argument):
+                found = Parts()
+                image_format = "qcow2" if "format=qcow2" in argument else RAW
+                self._files.follow(found, path, image_format, is_written=True)
+                parts.disks |= found.disks
+                parts.written |= found.written
+
+
+def _described(layer: Element) -> str:
+    """Name a source that is not a file of this host."""
+    source, kind = elements.source_of(layer), layer.get("type", "file")
+    for remote in layer.iterfind("source[@protocol]"):
+        return f"the {remote.get('protocol')} disk {remote.get('name', 'on a server')}"
+    return {"volume": f"the volume {source}", "nvme": "the host's NVMe drive"}.get(kind, source)
+
+
+def _is_harmless_card(element: Element) -> bool:
+    """Return whether an element passes through a PCI device of a class that stores nothing."""
+    if address := elements.pci_address(element):
+        with suppress(OSError):
+            device_class = (PCI_DEVICES / address / "class").read_text()
+            return device_class.startswith(_PCI_CLASSES_WITHOUT_DATA)
+    return False

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 import trio
 
-from sheepfs.api.hypervisor import libvirt_devices, proxmox_devices
-from sheepfs.api.hypervisor.guests import LIBVIRT, Hypervisor
+from sheepfs.api.hypervisor import libvirt_devices, libvirt_files, proxmox_devices
+from sheepfs.api.hypervisor.guests import LIBVIRT, Domain, Hypervisor
 from sheepfs.api.hypervisor.image_files import ImageFiles
 from sheepfs.api.hypervisor.sightings import AGENT as AGENT
 from sheepfs.api.hypervisor.sightings import DOMAIN as DOMAIN
@@ -56,21 +57,41 @@ async def survey(
     try:
         if proxmox_devices.is_installed():
             jobs += await in_thread(partial(proxmox_devices.guests, files, only))
-        if hypervisor.libvirt != LIBVIRT or any(map(glob.glob, LIBVIRT_SIGNS)):
-            for domain in await hypervisor.domains(only):
-                vm = Sighting(DOMAIN, domain.name, domain.uuid, domain.is_running)
-                jobs.append((vm, partial(libvirt_devices.read, files, domain, LIBVIRT_LOGS)))
     except (SheepError, OSError) as error:
         found.error = str(error)
+    domains, silence = await _domains(hypervisor, only)
+    found.error = found.error or silence
+    for domain in domains:
+        vm = Sighting(DOMAIN, domain.name, domain.uuid, domain.is_running)
+        jobs.append((vm, partial(libvirt_devices.read, files, domain, LIBVIRT_LOGS)))
     deadline = trio.current_time() + ALL_FILES_S
 
     async def inspect(index: int) -> None:
         vm, read = jobs[index]
         try:
-            found.packers[vm.uuid or vm.name] = await in_thread(partial(read, vm), deadline)
+            packer = await in_thread(partial(read, vm), deadline)
+            # libvirt's own files have a private format, which `virsh define` need not accept.
+            if not (silence and vm.kind == DOMAIN):
+                found.packers[vm.uuid or vm.name] = packer
         except UnreachableError as error:
             vm = Sighting(vm.kind, vm.name, vm.uuid, vm.is_running, error=str(error))
         found.vms.append(vm)
 
     await for_each(inspect, range(len(jobs)), _AT_ONCE)
     return found
+
+
+async def _domains(
+    hypervisor: Hypervisor, only: Collection[str] | None
+) -> tuple[list[Domain], str]:
+    """Return the domains, and libvirt's error if they had to be read from its files."""
+    is_system = hypervisor.libvirt == LIBVIRT
+    if is_system and not any(map(glob.glob, LIBVIRT_SIGNS)):
+        return [], ""
+    try:
+        return await hypervisor.domains(only), ""
+    except (SheepError, OSError) as error:
+        with suppress(UnreachableError):
+            if is_system:
+                return await in_thread(partial(libvirt_files.domains, only)), str(error)
+        return [], str(error)

@@ -19,7 +19,7 @@ import re
 import stat
 import struct
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -48,6 +48,8 @@ PROXMOX_KINDS = ("qemu-server", "lxc")
 """VMs and containers, named like the folders of their configurations."""
 NVRAM, TPM, FIREWALL = "nvram", "tpm", "firewall"
 TPM_BACKEND = "devices/tpm/backend[@type='emulator']"
+VARSTORE = "os/varstore"
+"""From libvirt 12.1, a domain may have this in place of `os/nvram`. Its role is `NVRAM` too."""
 
 
 class ArchiveError(SheepError):
@@ -77,6 +79,8 @@ class Archive:
     """A domain's disks in the cluster, by their paths or by `pool/volume`."""
     cluster: str = ""
     """The id of the cluster in which `disks` have those ids."""
+    media: Mapping[str, SavedDisk] = field(default_factory=dict)
+    """Like `disks`, for CD images and kernels. They need no backup, so they may be missing."""
 
     @property
     def uuid(self) -> str:
@@ -88,6 +92,8 @@ class Archive:
         files = dict(sorted(self.files.items()))
         content = {name: getattr(self, name) for name in ("kind", "name", "definition", "cluster")}
         content["disks"] = dict(sorted(self.disks.items()))
+        if self.media:
+            content["media"] = dict(sorted(self.media.items()))
         content["files"] = {role: len(data) for role, data in files.items()}
         line = json.dumps(content).encode() + b"\n"
         plain = b"".join((line, *files.values()))
@@ -122,9 +128,13 @@ class Archive:
         if {role: len(data) for role, data in files.items()} != raw["files"]:
             raise ValueError("a file is cut off")
         disks = {source: SavedDisk(*disk) for source, disk in raw["disks"].items()}
-        if any((type(disk.id), type(disk.name)) != (int, str) for disk in disks.values()):
+        media = {source: SavedDisk(*disk) for source, disk in raw.get("media", {}).items()}
+        saved = *disks.values(), *media.values()
+        if any((type(disk.id), type(disk.name)) != (int, str) for disk in saved):
             raise ValueError("a disk needs an id and a name")
-        found = cls(raw["kind"], raw["name"], raw["definition"], files, disks, raw["cluster"])
+        found = cls(
+            raw["kind"], raw["name"], raw["definition"], files, disks, raw["cluster"], media
+        )
         if any(type(text) is not str for text in (found.name, found.definition, found.cluster)):
             raise ValueError("a text is expected")
         if found.kind in PROXMOX_KINDS:
@@ -149,7 +159,12 @@ def packed_bytes(header: bytes) -> int:
 
 
 def pack_libvirt(
-    xml: str, disks: Mapping[str, int], *, cluster: str = "", names: Mapping[int, str] | None = None
+    xml: str,
+    disks: Mapping[str, int],
+    *,
+    cluster: str = "",
+    names: Mapping[int, str] | None = None,
+    media: Collection[str] = (),
 ) -> bytes:
     """Pack a domain of this host. One that never ran has no UEFI variables or TPM state. Blocks.
 
@@ -159,14 +174,16 @@ def pack_libvirt(
         cluster: the id of that cluster.
         names: the names of those disks, by id. With `cluster`, they identify the disks after a
             restore, which changes the ids.
+        media: those keys of `disks` that belong into `Archive.media`.
 
     Raises:
         SheepError: state exists, but cannot be read whole.
     """
     domain = parse_domain(xml)
     saved = {source: SavedDisk(vdi, (names or {}).get(vdi, "")) for source, vdi in disks.items()}
-    files = _read_existing(state_paths(domain))
-    return Archive(LIBVIRT, domain.findtext("name", ""), xml, files, saved, cluster).encode()
+    optional = {source: saved.pop(source) for source in media}
+    name, files = domain.findtext("name", ""), _read_existing(state_paths(domain))
+    return Archive(LIBVIRT, name, xml, files, saved, cluster, optional).encode()
 
 
 def pack_proxmox(vmid: str) -> bytes | None:
@@ -203,7 +220,8 @@ def parse_domain(xml: str) -> Element:
     except (ElementTree.ParseError, ValueError) as error:
         raise ArchiveError(f"the domain's XML is not valid: {error}") from error
     # Otherwise libvirt might use another value than the one that was checked here.
-    is_repeated = any(domain.findall(tag)[1:] for tag in ("name", "uuid", "os/nvram", TPM_BACKEND))
+    single = "name", "uuid", "os/nvram", VARSTORE, TPM_BACKEND
+    is_repeated = any(domain.findall(tag)[1:] for tag in single)
     if domain.tag != "domain" or is_repeated or domain.findall("name/*") + domain.findall("uuid/*"):
         raise ArchiveError("the XML does not describe exactly one domain")
     check_domain_name(domain.findtext("name", ""))
@@ -216,12 +234,10 @@ def parse_domain(xml: str) -> Element:
 
 
 def state_paths(domain: Element) -> dict[str, Path]:
-    """Return where a domain keeps its UEFI variables and TPM state. Raises ArchiveError."""
+    """Return the files in which a domain keeps its UEFI variables and TPM state."""
     paths = {}
     if nvram := nvram_path(domain):
         paths[NVRAM] = nvram
-    elif domain.find("os/nvram/source") is not None:
-        raise ArchiveError("the domain's UEFI variables are not in a file")
     if (backend := domain.find(TPM_BACKEND)) is not None:
         # Only the permanent state: the rest belongs to the guest's memory, which is not saved.
         name = "tpm-00.permall" if backend.get("version") == "1.2" else "tpm2-00.permall"
@@ -235,6 +251,8 @@ def state_paths(domain: Element) -> dict[str, Path]:
 
 def nvram_path(domain: Element) -> Path | None:
     """Return the file with a domain's UEFI variables, if it uses one."""
+    if (varstore := domain.find(VARSTORE)) is not None:
+        return Path(varstore.get("path") or default_nvram_path(domain))
     if (source := domain.find("os/nvram/source")) is not None:
         return Path(source.attrib["file"]) if source.get("file") else None
     if path := domain.findtext("os/nvram", "").strip():
@@ -248,6 +266,8 @@ def nvram_path(domain: Element) -> Path | None:
 
 def default_nvram_path(domain: Element) -> Path:
     """Return where libvirt puts UEFI variables unless the domain names a file."""
+    if domain.findall(VARSTORE):
+        return LIBVIRT_STATE / "qemu/varstore" / f"{domain.findtext('name')}.json"
     suffix = "qcow2" if domain.findall("os/nvram[@format='qcow2']") else "fd"
     return LIBVIRT_STATE / "qemu/nvram" / f"{domain.findtext('name')}_VARS.{suffix}"
 

@@ -11,9 +11,11 @@ from copy import deepcopy
 from xml.etree import ElementTree
 from xml.etree.ElementTree import Element
 
-from sheepfs.api.hypervisor.vm_archive import TPM_BACKEND
+from sheepfs.api.hypervisor.libvirt_elements import QEMU
+from sheepfs.api.hypervisor.libvirt_elements import format_of as format_of
+from sheepfs.api.hypervisor.libvirt_elements import source_of as source_of
+from sheepfs.api.hypervisor.vm_archive import TPM_BACKEND, VARSTORE
 
-_QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 _EXCLUSIVE = {
     "devices/hostdev": "a device of the host",
     "devices/interface[@type='hostdev']": "a network card of the host",
@@ -24,8 +26,8 @@ _EXCLUSIVE = {
     "devices/memory/source/path/../..": "persistent memory",
     "devices/shmem": "shared memory",
     "devices/lease": "a lease",
-    f"{_QEMU}commandline": "extra arguments for QEMU",
-    f"{_QEMU}override": "overridden properties of devices",
+    f"{QEMU}commandline": "extra arguments for QEMU",
+    f"{QEMU}override": "overridden properties of devices",
 }
 """Through these, a copy could change the original's data, or take what the original needs."""
 _CHOSEN_BY_LIBVIRT = (
@@ -70,23 +72,6 @@ def layers(disk: Element) -> Iterator[Element]:
     return (each for each in disk.iter() if source_of(each))
 
 
-def source_of(layer: Element) -> str:
-    """Return a layer's path, its `pool/volume`, or its name on a server; empty if it has none."""
-    source = layer.find("source")
-    if source is None:
-        return ""
-    if source.get("pool"):
-        return f"{source.get('pool')}/{source.get('volume')}"
-    names = (source.get(key) for key in ("file", "dev", "dir", "path", "name", "protocol", "type"))
-    return next(filter(None, names), "")
-
-
-def format_of(layer: Element) -> str:
-    """Return a layer's format. libvirt never probes one, because a guest could fake a header."""
-    named = layer.findall("driver[@type]") + layer.findall("format[@type]")
-    return named[0].attrib["type"] if named else "raw"
-
-
 def set_source(layer: Element, path: str) -> None:
     """Make a layer use a file."""
     layer.set("type", "file")
@@ -102,6 +87,9 @@ def is_cdrom(disk: Element) -> bool:
 
 def set_nvram(domain: Element, path: str) -> None:
     """Name the file with the UEFI variables."""
+    if (varstore := domain.find(VARSTORE)) is not None:
+        varstore.set("path", path)
+        return
     if (nvram := domain.find("os/nvram")) is None:
         nvram = ElementTree.SubElement(domain.findall("os")[0], "nvram")
     if nvram.find("source") is None:
@@ -123,6 +111,8 @@ def make_copy(domain: Element, name: str, uuid: str, sources: Mapping[str, str])
     for nvram in domain.iterfind("os/nvram"):
         nvram.text = None
         nvram.attrib.pop("type", None)
+    for varstore in domain.iterfind(VARSTORE):
+        varstore.attrib.pop("path", None)
     for source in domain.iterfind(f"{TPM_BACKEND}/source"):
         source.set("path", f"{source.get('path')}-{uuid}")
     for number, mac in enumerate(domain.iterfind("devices/interface/mac")):
