@@ -215,6 +215,12 @@ CASES = {
     "schedule-failed": after_run(errors={"vm1.raw": "no room"}),
     "schedule-overdue": after_run(slot=NOW - 86400),
     "vm-too-many-disks": after_run(too_large="db"),
+    "vm-not-covered": after_run(
+        replace(OFTEN, backup="nas"), gaps={"db": "vdb is outside the cluster"}, gap_count=1
+    ),
+    "host-vms-unknown": after_run(
+        replace(OFTEN, backup="nas"), silent_hosts={"host2": "host2 is off"}, silent_count=1
+    ),
     "vm-state-unsaved": after_run(warnings={".vms/100.raw": "no answer"}),
     "snapshot-inconsistent": after_run(warnings={"vm1.raw": "no agent"}),
     "standby-behind": after_run(replace(OFTEN, standby="nas", max_lag_s=60), as_of=NOW - 99),

@@ -16,6 +16,7 @@ from console.logins import Login
 from console.outlook import Outlook
 from console.schedule_changes import OF_SCHEDULES
 from console.schedule_form import form_of
+from sheepfs.api.backup_state.vm_labels import repeated
 from sheepfs.api.schedules import manage
 
 Respond = Callable[..., Awaitable[Response]]
@@ -92,7 +93,10 @@ class BackupPages:
         view, vms = self._outlook.vms, None
         with trio.move_on_after(2 * WAIT_S):  # The answers of slow hosts come with a refresh.
             vms = await view.get()
-        return await self._page(request, "vms.html", login, vms=vms, problem=view.problem)
+        ambiguous = repeated(vm.name for vm in vms or ())
+        return await self._page(
+            request, "vms.html", login, vms=vms, ambiguous=ambiguous, problem=view.problem
+        )
 
     async def target(self, request: Request, login: Login, **more: Any) -> Response:
         """List a target's backups, also those of deleted disks and of other clusters."""
@@ -125,6 +129,7 @@ class BackupPages:
             names=names,
             search=search,
             vms=[vm for vm in vms if search.strip().casefold() in vm.name.casefold()],
+            ambiguous=repeated(vm.name for vm in vms),
             chosen_vm=next((vm for vm in vms if (vm.uuid or vm.name) == query.get("vm")), None),
             listing=pages.backup_listing(stored, names, search, pages.page_number(query)),
             chosen=next((one for one in stored if one.id == query.get("point")), None),

@@ -17,6 +17,7 @@ import trio
 from console.cached_views import CachedView
 from sheepfs.api.backups import targets
 from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.sets import is_state
 from sheepfs.api.client import Client
 from sheepfs.api.vms import saved
 
@@ -88,6 +89,8 @@ class TargetViews:
             points = sorted(known.values(), key=lambda one: (one.created, one.id), reverse=True)
             vms = await saved.among(repository, points)
         backups = [
-            Backup(one.id, one.name, one.tag, one.created, one.size, one.disk) for one in points
+            Backup(one.id, one.name, one.tag, one.created, one.size, one.disk)
+            for one in points
+            if not is_state(one)  # A state disk is restored with its VM, and is useless alone.
         ]
         return Contents(backups, damaged, vms)

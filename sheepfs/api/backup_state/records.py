@@ -141,6 +141,21 @@ class RunRecord(Record):
     """The `ErrorCode` of those `errors` that have one."""
     too_large: str = field(default="", metadata=LATER)
     """The VMs that have too many disks for a complete set."""
+    gaps: dict[str, str] = field(default_factory=dict)
+    """By the name of a VM, up to a limit: which of its data the run has not backed up."""
+    gap_count: int = field(default=0, metadata=LATER)
+    """The number of VMs with gaps, with those beyond the limit."""
+    gap_digest: str = field(default="", metadata=LATER)
+    """Changes when any gap does, also beyond the limit."""
+    strayed: dict[str, str] = field(default_factory=dict)
+    """By the key of a VM that has moved to disks outside the schedule: the ids of its former disks.
+    The snapshots that show this expire, so each run passes it on to the next."""
+    silent_hosts: dict[str, str] = field(default_factory=dict)
+    """By host, up to a limit: why it has not told its VMs, although the run needed them."""
+    silent_count: int = field(default=0, metadata=LATER)
+    """The number of such hosts, with those beyond the limit."""
+    unexplained: dict[str, str] = field(default_factory=dict)
+    """By one of `silent_hosts`: the covered disks that it holds, and that are of no known VM."""
 
     @property
     def retry_at(self) -> float | None:

@@ -46,7 +46,10 @@ class Status:
         """Of the last attempt that ended: `ok`, `warning` or `failed`."""
         if not self.run.ended:
             return None
-        return "failed" if self.run.errors else "warning" if self.run.warnings else "ok"
+        if self.run.errors:
+            return "failed"
+        has_gaps = self.schedule.backup and (self.run.gaps or self.run.silent_hosts)
+        return "warning" if self.run.warnings or has_gaps else "ok"
 
     def next_run(self, now: float) -> float | None:
         """Return when it runs next, which is in the past if it is due; None: it does not."""
@@ -76,6 +79,7 @@ class Status:
         last = {
             **{"outcome": self.outcome, "ended": run.ended, "disks": run.disks},
             **{"errors": run.errors, "warnings": run.warnings, "note": run.note or None},
+            **{"gaps": run.gaps, "vms_with_gaps": run.gap_count, "silent_hosts": run.silent_hosts},
         }
         return {
             "name": self.name,

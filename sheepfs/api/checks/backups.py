@@ -11,14 +11,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 
 from sheepfs.api.backup_state.ages import Age
 from sheepfs.api.backup_state.calendar import SKEW_S
-from sheepfs.api.backup_state.records import GRACE_S, FrozenRecord, LastBackup, ScheduleRecord
+from sheepfs.api.backup_state.records import (
+    GRACE_S,
+    FrozenRecord,
+    LastBackup,
+    RunRecord,
+    ScheduleRecord,
+)
 from sheepfs.api.backup_state.status import BackupState, Status
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
-from sheepfs.api.text import moment
+from sheepfs.api.text import moment, some_of
 from sheepfs.core.quoting import cause
 from sheepfs.metadata.vm_sets import is_state_disk
 from sheepfs.units import format_duration
@@ -27,6 +34,8 @@ log = logging.getLogger(__name__)
 
 START_SERVICE = "systemctl enable --now sheepfs-scheduler"
 MOST_NAMED = 10
+MAX_LISTED = 1200
+"""Characters for a list of gaps. An alert would cut a longer one before the count of the rest."""
 
 
 def check_backups(facts: Facts) -> list[Finding]:
@@ -56,7 +65,7 @@ def findings_of(state: BackupState, now: float) -> Iterator[Finding]:
     reported = {each.name for each in overdue}
     for status in state.schedules:
         yield from (each for each in findings_of_runs(status, now) if each.name not in reported)
-    yield from _failed_backups(state.failures)
+    yield from _failed_backups(_not_retried(state))
     yield from _frozen_guests(state.left_frozen)
 
 
@@ -100,6 +109,20 @@ def _overdue_disks(
         shown = {each.name: _last_good(each, now) for each in late[: MOST_NAMED + 1]}
         text = f"{title}: {summary(shown, MOST_NAMED)}"
         yield finding(code, name, text, remedy, gist, amounts={"disks": len(late)})
+
+
+def _not_retried(state: BackupState) -> list[tuple[str, LastBackup]]:
+    """Return the failed backups, without those of disks that have joined a schedule.
+
+    Such a disk has no age, but the schedule reports its failure and retries it.
+    """
+    active = [each for each in state.schedules if not each.schedule.paused]
+    retried = {(each.schedule.backup, what) for each in active for what in each.run.errors}
+    return [
+        (disk, last)
+        for disk, last in state.failures
+        if is_state_disk(disk) or (last.target, disk) not in retried
+    ]
 
 
 def _failed_backups(failed: Sequence[tuple[str, LastBackup]]) -> Iterator[Finding]:
@@ -147,7 +170,8 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
         )
         remedy = "give each at most 31 disks; until then, restore them with sheepctl backup restore"
         yield finding("vm-too-many-disks", name, text, remedy, run.too_large)
-    if unsaved := {what: why for what, why in run.warnings.items() if is_state_disk(what)}:
+    yield from findings_of_gaps(status)
+    if unsaved := _unsaved(run):
         text = f"schedule {name} could not save the state of VMs: {summary(unsaved)}"
         remedy = "on each VM's host: systemctl status sheepfs-scheduler"
         amounts = {"vms": len(unsaved)}
@@ -168,6 +192,65 @@ def findings_of_runs(status: Status, now: float) -> Iterator[Finding]:
         yield finding("backup-damaged", name, text, remedy, run.damage)
     yield from _wrong_clocks(status, now)
     yield from _delays(status, now)
+
+
+def _unsaved(run: RunRecord) -> dict[str, str]:
+    return {what: why for what, why in run.warnings.items() if is_state_disk(what)}
+
+
+def findings_of_gaps(status: Status) -> Iterator[Finding]:
+    """Yield which data of VMs a schedule's last run has not backed up, or may have missed."""
+    name, run = status.name, status.run
+    if not status.schedule.backup:
+        return
+    if run.gaps:
+        vms = f"{run.gap_count} VM{'s' * (run.gap_count > 1)}"
+        listed = _list_some([f"VM {vm}: {gap}" for vm, gap in run.gaps.items()], run.gap_count)
+        text = f"schedule {name} does not back up all data of {vms}: {listed}"
+        remedy = (
+            "sheepctl vm list shows what each VM lacks. Keep that data on disks of the cluster, and"
+            " let the schedule's patterns match them. If a device needs no backup by this schedule,"
+            " exclude it in the VM's definition"
+        )
+        amounts = {"vms": run.gap_count}
+        yield finding("vm-not-covered", name, text, remedy, run.gap_digest, amounts=amounts)
+    yield from _silent_hosts(name, run)
+
+
+def _silent_hosts(name: str, run: RunRecord) -> Iterator[Finding]:
+    # `vm-state-unsaved` may show the same reason. It is enough if the host has only known VMs.
+    told = f"{summary(_unsaved(run))};"
+    hosts = {
+        host: why
+        for host, why in run.silent_hosts.items()
+        if host in run.unexplained or f"{why};" not in told
+    }
+    count = len(hosts) + run.silent_count - len(run.silent_hosts)
+    if count <= 0:
+        return
+    texts = [
+        f"{why} (its mount holds {run.unexplained[host]})" if host in run.unexplained else why
+        for host, why in hosts.items()
+    ]
+    text = (
+        f"schedule {name} does not know the VMs of {count} host{'s' * (count > 1)}, so their"
+        f" backups may lack disks and definitions: {_list_some(texts, count)}"
+    )
+    remedy = (
+        f"on {some_of(hosts) or 'each host'}: {START_SERVICE}. If it runs already, mend the cause"
+        f" that is named. Then sheepctl schedule run {name}"
+    )
+    gist = f"{count} {sorted(hosts)}"
+    yield finding("host-vms-unknown", name, text, remedy, gist, amounts={"hosts": count})
+
+
+def _list_some(texts: Sequence[str], count: int) -> str:
+    """Join as many texts as fit, and say how many of `count` are left."""
+    lengths = accumulate(len(text) + len("; ") for text in texts)
+    shown = list(texts[: max(1, sum(length <= MAX_LISTED for length in lengths))])
+    if count > len(shown):
+        shown.append(f"and {count - len(shown)} more, see sheepctl vm list")
+    return "; ".join(shown)
 
 
 def _wrong_clocks(status: Status, now: float) -> Iterator[Finding]:

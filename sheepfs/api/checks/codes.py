@@ -54,6 +54,8 @@ BACKUP_CODES: dict[str, Code] = {
     "backup-dropped": Code(WARNING, key="schedule:{}:dropped"),
     "standby-behind": Code(WARNING, key="schedule:{}:lag"),
     "vm-too-many-disks": Code(WARNING, key="schedule:{}:too-many-disks"),
+    "vm-not-covered": Code(WARNING, key="schedule:{}:gaps"),
+    "host-vms-unknown": Code(WARNING, key="schedule:{}:silent-hosts"),
     "vm-state-unsaved": Code(WARNING, key="schedule:{}:unsaved"),
     "snapshot-inconsistent": Code(WARNING, key="schedule:{}:inconsistent"),
 }

@@ -3,20 +3,25 @@
 Always holds:
 - A record outlives its schedule and its disk's name. It goes with the disk, or when released.
 - That of a promoted standby outlives the disk too, so that the other site learns of the deletion.
+- A disk that has joined a schedule without matching its patterns gets no record. It is backed up
+  only while a VM uses it, so nothing is missed when it falls out of use.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
-from sheepfs.api import vdis
+from sheepfs.api import snapshots, vdis
 from sheepfs.api.backup_state.records import Member as Member
+from sheepfs.api.backups import history
 from sheepfs.api.backups.history import followed
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_data_disk, is_temporary
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules.records import ScheduleRecord
 from sheepfs.core.kv import Delete, Put, Transaction
+from sheepfs.core.names import MADE_BY
+from sheepfs.metadata.vm_sets import is_state_disk
 
 _AT_ONCE = 100
 """etcd takes 128 changes in a transaction."""
@@ -71,6 +76,28 @@ async def enrol(client: Client, wanted: Iterable[Member]) -> None:
     promoted = await _promoted(client, gone)
     gone = [each for each in gone if each.schedule not in promoted]
     await change(client, [each for each in new if each.vdi in names], gone)
+
+
+async def forget_failures_of_unused(
+    client: Client, name: str, target: str, disks: Collection[int]
+) -> None:
+    """Dismiss the failed backups of disks that had joined a schedule, and are now out of use.
+
+    No run will repeat those, so their failure would be reported for ever.
+
+    Args:
+        disks: the ids of those that the schedule backs up now.
+    """
+    failed = {e.vdi for e in await history.all_last(client) if e.error and e.target == target}
+    if failed := failed.difference(disks):
+        failed -= {each.vdi for each in await list_all(client) if each.target == target}
+    for vdi in sorted(failed.intersection(await client.catalog.names.all()) if failed else ()):
+        newest = max(await snapshots.list_all(client, vdi), key=lambda each: each.id, default=None)
+        if newest is None or is_state_disk(newest.vdi_name):
+            continue
+        # After a manual backup, the newest snapshot is not the schedule's.
+        if newest.record.attributes.get(MADE_BY) == f"{name}/{newest.tag}":
+            await history.forget_failure(client, target, vdi)
 
 
 async def change(client: Client, put: Sequence[Member], delete: Sequence[Member] = ()) -> None:

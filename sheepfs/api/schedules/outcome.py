@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
+from sheepfs.api.checks.finding import digest
 from sheepfs.api.schedules.records import RunRecord
 from sheepfs.api.schedules.turns import Turns
 from sheepfs.core.errors import ConflictError, ErrorCode, SheepError
@@ -18,6 +19,7 @@ log = logging.getLogger(__name__)
 MOST_REASONS = 20
 MAX_REASON = 500
 """Both keep a run's record small, however many disks fail."""
+MOST_STRAYED = 500
 
 
 def reason(error: BaseException) -> str:
@@ -31,6 +33,30 @@ def _first(reasons: dict[str, str]) -> dict[str, str]:
     """Return those that are recorded: always the same, and those that concern all disks first."""
     order = sorted(reasons, key=lambda what: (not what.startswith(("target ", "cluster")), what))
     return {what: reasons[what] for what in order[:MOST_REASONS]}
+
+
+@dataclass(frozen=True, slots=True)
+class Gaps:
+    """What a run does not back up, without any limits. See `RunRecord` for the fields."""
+
+    vms: dict[str, str] = field(default_factory=dict)
+    strayed: dict[str, str] = field(default_factory=dict)
+    silent_hosts: dict[str, str] = field(default_factory=dict)
+    unexplained: dict[str, str] = field(default_factory=dict)
+
+    def recorded_in(self, run: RunRecord) -> RunRecord:
+        """Return a run's record with these gaps in place of its former ones."""
+        hosts = _first(self.silent_hosts)
+        return replace(
+            run,
+            gaps=_first(self.vms),
+            gap_count=len(self.vms),
+            gap_digest=digest(str(sorted(self.vms.items()))) if self.vms else "",
+            strayed=dict(sorted(self.strayed.items())[:MOST_STRAYED]),
+            silent_hosts={host: why[:MAX_REASON] for host, why in hosts.items()},
+            silent_count=len(self.silent_hosts),
+            unexplained={host: text for host, text in self.unexplained.items() if host in hosts},
+        )
 
 
 @dataclass(slots=True)
@@ -48,7 +74,8 @@ class Outcome:
     older: tuple[str, float] | None = None
     tend_by: float | None = None
     too_large: str | None = None
-    """For these five, None means that this attempt has not looked."""
+    gaps: Gaps | None = None
+    """For these six, None means that this attempt has not looked."""
     passed_over: dict[str, str] = field(default_factory=dict)
     """On a standby, by disk: why its newest point was not applied."""
     clock: str = ""
@@ -108,7 +135,7 @@ class Outcome:
         over_quota = [what for what in errors if codes.get(what) == ErrorCode.QUOTA_EXCEEDED]
         notes = self.notes + [f"nothing has expired: {self.clock}"] * bool(self.clock)
         return replace(
-            run,
+            run if self.gaps is None else self.gaps.recorded_in(run),
             is_open=False,
             ended=now,
             succeeded=run.succeeded if errors else now,

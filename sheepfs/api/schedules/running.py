@@ -23,12 +23,14 @@ from sheepfs.api.schedules import (
     coverage,
     discovery,
     expiry,
+    gaps,
     grouping,
     leases,
     members,
     offsite,
     planning,
     state_disks,
+    status,
     taking,
 )
 from sheepfs.api.schedules.capturing import Capture, rivals
@@ -211,7 +213,8 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
         outcome.errors["patterns"] = "no disk matches " + schedule.patterns.replace("\n", " ")
     if schedule.backup:
         await members.enrol(client, [members.Member(name, d.id, schedule.backup) for d in disks])
-    found = await discovery.search(client, await taking.snapshots_near(client, schedule))
+    taken = await taking.snapshots_near(client, schedule)
+    found = await discovery.search(client, taken)
     others = await rivals(client, schedule) if any(vm.shared for vm in found.vms) else []
     disks = coverage.with_joined(disks, found.vms, schedule, others)
     ids = {disk.id for disk in disks}
@@ -219,6 +222,10 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
     expected = [disk for disk in (*disks, *states) if not disk.record.doubt]
     large = [vm.name for vm in found.vms if schedule.backup and grouping.is_too_large(vm, ids)]
     outcome.too_large = some_of(large) if large else ""
+    schedules = {each.name: each.schedule for each in await status.list_all(client)}
+    schedules[name] = schedule  # It may have been replaced or removed since the run began.
+    outcome.gaps = gaps.find(name, schedules, found, disks, taken, held.run.strayed)
+    del taken  # The transfers may take hours, and the list can be long.
     has_all = trio.Event()
     async with trio.open_nursery() as nursery:
         if schedule.backup:

@@ -23,6 +23,7 @@ __all__ = [
     "Report",
     "Status",
     "freezers",
+    "gaps_of",
     "list_all",
     "problems",
     "problems_in",
@@ -102,6 +103,11 @@ async def report(client: Client, now: float) -> Report:
 def problems_of(status: Status, now: float) -> Iterator[Problem]:
     """Yield the problems of one schedule's runs. One that is paused has none."""
     yield from problems_in(backups.findings_of_runs(status, now))
+
+
+def gaps_of(status: Status) -> list[Problem]:
+    """Return which data of VMs a schedule's last run has missed, even if the schedule is paused."""
+    return problems_in(backups.findings_of_gaps(status))
 
 
 def problems_in(findings: Iterable[Finding]) -> list[Problem]:

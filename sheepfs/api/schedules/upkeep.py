@@ -32,11 +32,11 @@ from sheepfs.api.backups.repository import Listing, Repository, marker_name
 from sheepfs.api.backups.store import Bucket, DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.schedules import taking
+from sheepfs.api.schedules import members, taking
 from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.status import summary
-from sheepfs.metadata.vm_sets import VmSet
+from sheepfs.metadata.vm_sets import VmSet, is_state_disk
 
 FEW_POINTS = 1000
 """In a target with no more points, each run that stores data also frees space."""
@@ -74,6 +74,9 @@ class Upkeep:
 
     async def after(self, step: str) -> None:
         """Apply the retention; if need be, also free space and look after the older points."""
+        await members.forget_failures_of_unused(
+            self._client, self._name, self._schedule.backup, self._disks
+        )
         listing = await self._repository.listing()
         wrong = await target_clock.disagreement(self._client, self._repository, listing)
         self._outcome.clock = wrong
@@ -103,7 +106,8 @@ class Upkeep:
         return max(passed_s, self._schedule.calendar().interval_s) / self._schedule.verify_every_s
 
     def _is_ours(self, point: Point) -> bool:
-        by_hand = not point.schedule and self._schedule.matches(point.name)
+        has_joined = point.vdi in self._disks and not is_state_disk(point.name)
+        by_hand = not point.schedule and (has_joined or self._schedule.matches(point.name))
         return point.cluster == self._cluster and (point.schedule == self._name or by_hand)
 
     async def _newest(self, listing: Listing) -> list[Point]:

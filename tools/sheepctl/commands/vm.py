@@ -12,6 +12,7 @@ import trio
 
 from sheepctl.commands.backup import opened_target, tune_malloc
 from sheepctl.output import answer, print_list
+from sheepfs.api.backup_state.vm_labels import repeated, vm_label
 from sheepfs.api.client import open_client
 from sheepfs.api.text import moment, printable, some_of
 from sheepfs.api.transfer.files import file_errors
@@ -42,40 +43,66 @@ def _summary(vm: saved.SavedVm, target: str) -> dict[str, Any]:
     """Describe a target's VM with the same keys as one of the cluster."""
     last = vm.backups[-1] if vm.backups else None
     disks, created = (tuple(last.disks), last.created) if last else ((), None)
-    return asdict(listing.VmInfo(vm.name, vm.uuid, vm.host, disks, vm.uncovered, created, target))
+    info = listing.VmInfo(
+        vm.name, vm.uuid, vm.host, disks, vm.uncovered, created, target, vm.excluded
+    )
+    return asdict(info)
 
 
 def _print_vms(arguments: Namespace, vms: Sequence[dict[str, Any]], if_empty: str) -> int:
+    ambiguous = repeated(vm["name"] for vm in vms)
+
     def row(vm: dict[str, Any]) -> tuple[str, ...]:
         where = "" if arguments.target else f" in {vm['target']}"
-        backup = moment(vm["last_backup"]) + where if vm["last_backup"] else "none"
-        return vm["name"], vm["host"] or "-", some_of(vm["disks"], 3) or "-", backup
+        backup = "none"
+        if vm["last_backup"]:
+            backup = moment(vm["last_backup"]) + where + _gap_mark(vm)
+        uuid = [vm["uuid"] or "-"] if ambiguous else []
+        return vm["name"], *uuid, vm["host"] or "-", some_of(vm["disks"], 3) or "-", backup
 
-    columns = "VM", "HOST", "DISKS", "LAST COMPLETE BACKUP"
+    columns = "VM", *(["UUID"] if ambiguous else []), "HOST", "DISKS", "LAST COMPLETE BACKUP"
     print_list(arguments, vms, "name" if arguments.names else None, if_empty, columns, row)
-    return _print_uncovered(arguments, vms, "name")
+    labels = [vm_label(vm["name"], vm["uuid"], ambiguous) for vm in vms]
+    return _print_omissions(arguments, vms, labels)
 
 
 def _print_backups(arguments: Namespace, vms: Sequence[saved.SavedVm]) -> int:
     backups = [asdict(backup) for vm in vms for backup in vm.backups]
+    is_ambiguous = len(vms) > 1
+
+    def row(backup: dict[str, Any]) -> tuple[str, ...]:
+        uuid = [backup["uuid"] or "-"] if is_ambiguous else []
+        taken = moment(backup["created"], _EXACT) + _gap_mark(backup)
+        disks, size = some_of(backup["disks"], 3), format_size(backup["size"])
+        return backup["id"], *uuid, taken, backup["host"] or "-", disks, size
+
     print_list(
         arguments,
         backups,
         "id" if arguments.names else None,
         "This VM has no complete backup. sheepctl backup list shows those of its single disks",
-        ("BACKUP", "TAKEN", "HOST", "DISKS", ">SIZE"),
-        lambda backup: (
-            *(backup["id"], moment(backup["created"], _EXACT), backup["host"] or "-"),
-            *(some_of(backup["disks"], 3), format_size(backup["size"])),
-        ),
+        ("BACKUP", *(["UUID"] if is_ambiguous else []), "TAKEN", "HOST", "DISKS", ">SIZE"),
+        row,
     )
-    return _print_uncovered(arguments, backups, "id")
+    return _print_omissions(arguments, backups, [backup["id"] for backup in backups])
 
 
-def _print_uncovered(arguments: Namespace, items: Sequence[dict[str, Any]], key: str) -> int:
-    lines = [printable(f"  {item[key]}: {text}") for item in items for text in item["uncovered"]]
-    if lines and not (arguments.json or arguments.names):
-        print("\nNot covered:", *lines, sep="\n")
+def _gap_mark(item: dict[str, Any]) -> str:
+    """Return what follows a backup's time, so that the table alone does not seem reassuring."""
+    return " (with gaps)" if item["uncovered"] else ""
+
+
+def _print_omissions(
+    arguments: Namespace, items: Sequence[dict[str, Any]], labels: Sequence[str]
+) -> int:
+    """Print below a table what the backups lack, and then what they leave out on purpose."""
+    if arguments.json or arguments.names:
+        return 0
+    for key, heading in ("uncovered", "Not covered:"), ("excluded", "Excluded on purpose:"):
+        labelled = zip(labels, items, strict=True)
+        lines = [printable(f"  {label}: {text}") for label, item in labelled for text in item[key]]
+        if lines:
+            print("", heading, *lines, sep="\n")
     return 0
 
 
