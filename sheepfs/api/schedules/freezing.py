@@ -25,6 +25,7 @@ import trio
 from sheepfs.api import vdis
 from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.client import Client
+from sheepfs.api.hypervisor import local_vms, proxmox_devices, proxmox_syntax
 from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import host_requests, status
@@ -81,6 +82,17 @@ async def _take_unfrozen(taker: Taker, disks: Sequence[VdiInfo], flaw: str) -> N
     with trio.move_on_after(GROUP_S + MAX_FROZEN_S):  # Then the requester takes what is left.
         for group in split(disks):
             await taker.somehow(group, flaw, Outcome())
+
+
+async def _is_exempt(guest: Guest) -> bool:
+    """Return whether Proxmox VE is told never to freeze a guest. Raises SheepError."""
+    if not (guest.socket and guest.name.isdecimal() and proxmox_devices.is_installed()):
+        return False
+    try:
+        config = await local_vms.in_thread(partial(proxmox_devices.read_config, guest.name))
+    except OSError as error:
+        raise SheepError(f"its configuration cannot be read: {error.strerror}") from error
+    return proxmox_syntax.forbids_freezing(config)
 
 
 def _with_whole_sets(
@@ -187,6 +199,9 @@ class Freezer:
 
     async def _take_guest(self, taker: Taker, guest: Guest, disks: list[VdiInfo]) -> None:
         try:
+            if await _is_exempt(guest):
+                await _take_unfrozen(taker, disks, "")
+                return
             await self._wait_for_thaw(guest)
             async with self._turns[guest]:
                 await self._take_frozen(taker, guest, disks)

@@ -11,6 +11,8 @@ import uuid
 from collections.abc import Collection
 from itertools import takewhile
 
+from sheepfs.api.hypervisor.proxmox_syntax import guest_uuid
+
 _DRIVE = re.compile(r"(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs):\s*(.*)")
 _TRANSIENT = re.compile(r"(lock|parent|vmstate|running[\w-]+|unused\d+):")
 _EXCLUSIVE = re.compile(
@@ -82,5 +84,4 @@ def make_copy(config: str, vmid: str, disks: Collection[str]) -> tuple[str, list
 
 def are_different_guests(one: str, other: str) -> bool:
     """Return whether the UUIDs of two configurations differ. Containers have none."""
-    found = [re.search(r"^smbios1:.*\buuid=([\w-]+)", text, re.M) for text in (one, other)]
-    return len({uuid[1].lower() for uuid in found if uuid}) > 1
+    return len({guest_uuid(one), guest_uuid(other)} - {""}) > 1

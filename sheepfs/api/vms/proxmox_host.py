@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from sheepfs.api.hypervisor import vm_archive
+from sheepfs.api.hypervisor import proxmox_devices, vm_archive
 from sheepfs.api.hypervisor.vm_archive import FIREWALL, PROXMOX_KINDS, Archive, read_state
 from sheepfs.api.text import command
 from sheepfs.api.transfer.files import file_errors
@@ -38,7 +38,7 @@ def define(archive: Archive, problems: Sequence[str], choices: Choices) -> None:
                 f"Proxmox VE already has a guest {vmid}, in {other}. If that is this guest, and its"
                 f" host is dead, move that file to {path.parent}. Otherwise restore with --name"
             )
-    if _is_running(vmid):
+    if proxmox_devices.is_running(vmid):
         raise StillHeldError(f"{vmid} is running on this host: stop it first")
     lines = proxmox_config.current_lines(archive.definition)
     choices.check_problems(vmid, [*problems, *_missing(lines)])
@@ -71,37 +71,21 @@ def _text(path: Path) -> str:
     return (read_state(path) or b"").decode(errors="surrogateescape")
 
 
-def _is_running(vmid: str) -> bool:
-    pid = _text(Path(f"/run/qemu-server/{vmid}.pid")).strip()
-    has_qemu = pid.isdigit() and os.path.exists(f"/proc/{pid}")
-    return has_qemu or os.path.exists(f"/sys/fs/cgroup/lxc/{vmid}")
-
-
-def _storages() -> dict[str, str]:
-    """Return each storage's directory, which is empty unless it stores files."""
-    found, name = {"local": "/var/lib/vz"}, ""
-    for line in _text(vm_archive.PROXMOX_CONFIG / "storage.cfg").splitlines():
-        if heading := re.match(r"\w+:\s*(\S+)", line):
-            found[name := heading[1]] = ""
-        elif path := re.match(r"\s+path\s+(.*\S)", line):
-            found[name] = path[1]
-    return found
-
-
 def _missing(lines: Sequence[str]) -> Iterator[str]:
     """Yield the storages, disks and bridges that this host lacks."""
-    storages = _storages()
+    storages = proxmox_devices.read_storages()
     for line in lines:
         bridge = re.match(r"net\d+:.*\bbridge=([^,\s]+)", line)
         if bridge and not os.path.exists(f"/sys/class/net/{bridge[1]}"):
             yield f"this host has no bridge {bridge[1]} (create it)"
         if not (volume := proxmox_config.volume_of(line)):
             continue
-        storage, file = volume.partition(":")[0], proxmox_config.file_of(volume)
+        storage, _, name = volume.partition(":")
+        file = proxmox_config.file_of(volume)
         if file and storage not in storages:
             remedy = command("pvesm add sheepfs", storage)
             yield f"Proxmox VE has no storage {storage} ({remedy} --path FOLDER)"
-        elif not (file and storages[storage]):
+        elif not (file and storages[storage].path):
             note(f"{volume} is not part of the backup: check that it exists")
-        elif not os.path.exists(path := f"{storages[storage]}/{file}"):
+        elif not os.path.exists(path := storages[storage].file_of(name)):
             yield f"the disk {volume} is not at {path}"
