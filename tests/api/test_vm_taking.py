@@ -196,6 +196,27 @@ async def test_a_frozen_guest_is_taken_with_its_free_disks(client, two):
         assert (run.warnings, await complete(client, run.tag)) == ({}, [WHOLE])
 
 
+@in_soak
+@simulated
+async def test_a_state_disk_has_as_many_copies_as_its_vms_disks(client, two):
+    await state_disks.prepare_folder(client)
+    for tpm, copies in (b"one", 1), (b"one", 3), (b"two", 3), (b"three", 2):
+        await state_disks.write(client, UUID, archive(tpm), copies)
+        assert ((await vdis.get(client, STATE)).copies, await saved_tpm(client)) == (copies, tpm)
+
+
+@in_soak
+@simulated
+async def test_a_template_does_not_keep_the_state_disk_of_a_deleted_clone(client, two):
+    await state_disks.prepare_folder(client)
+    await state_disks.write(client, UUID, archive(b"one", ["v1.raw"]), 1)
+    state = (await vdis.get(client, STATE)).id
+    vm_set = VmSet((999, two.vdi, state), "db", UUID, state=state, shared=(two.vdi,))
+    await Access(two.other).snapshot(STATE, "t", {"sheepfs.set": vm_set.encode()})
+    await state_disks.delete_unused(client, ())
+    assert not await vdis.list_all(client, ".vms")
+
+
 @simulated
 async def test_a_first_state_that_is_cut_off_leaves_no_disk(client, two):
     async def failing(*_):

@@ -153,6 +153,15 @@ async def test_retention_counts_complete_sets_for_each_vm(target):
     assert brief(await repository.points()) == "a2 a3 a4 a6 a7 b2 b3 c6 c7"
 
 
+@pytest.mark.parametrize(
+    ("history", "wanted"), [("as bs bs", "a1 b3 s1 s3"), ("bs aS bs", "a2 b3 s1 s3")]
+)
+async def test_a_disks_last_point_keeps_the_state_that_goes_with_it(target, history, wanted):
+    repository = await store(target, history)
+    await pruning.prune(repository, Keep(last=1))
+    assert brief(await repository.points()) == wanted
+
+
 async def test_a_damaged_disk_keeps_the_older_sets_of_its_vm_alone(target):
     repository = await store(target, "ab+c ab+c")
     damaged = next(point for point in await repository.points() if str(point) == "b@2")

@@ -10,6 +10,7 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 - A disk's newest point is forgotten only if its cluster's last catalogue reports the disk deleted,
   and the target's own clock shows that this was first reported long enough ago.
 - The rules count a VM's complete sets too, so incomplete ones never displace them.
+- A VM's state stays as long as any disk of its set that was not shared.
 - Nothing is forgotten while the clocks of this host and the target disagree.
 - Retention forgets no point that a restore has pinned.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
@@ -151,6 +152,8 @@ async def prune(
     forgotten, damage = await _unless_damaged(repository, sets, checked, old, data)
     failure = overwritten or damage
     forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
+    states = sets.states_of(arrivals.keys() - forgotten)
+    forgotten = [point for point in forgotten if point not in states]
     if not dry_run:
         return await _carry_out(
             repository, forgotten, data, failure, bool(overwritten), abandoned_after_s, patient
@@ -198,7 +201,8 @@ def _outdated(
     newest = (points[-1] for points in sets.disks)
     # A VM lives as long as any of its disks does, be it only its state disk.
     living = {(p.cluster, vm_of(p)) for p in newest if vm_of(p) and p not in due}
-    needed = {p for p in kept if (p.cluster, vm_of(p)) in living and not sets.missing(p)}
+    alive = (p for p in kept if (p.cluster, vm_of(p)) in living and not sets.missing(p))
+    needed = {member for point in alive for member in sets.members(point)}
     return (old - kept) | (due if is_explicit else due - needed)
 
 

@@ -42,10 +42,13 @@ class Sets:
         self._newest = {(point.cluster, point.vdi): point for point in points}
         self._members: dict[tuple[str, str], dict[int, Point]] = defaultdict(dict)
         self._by_run: dict[tuple[str, str, int], list[Point]] = defaultdict(list)
+        self._states: dict[str, list[Point]] = defaultdict(list)
         found: dict[tuple[str, str, str], Point] = {}
         for point in points:
             if vm_set := point.vm_set:
                 self._members[point.cluster, vm_set.id][point.vdi] = point
+                if is_state(point):
+                    self._states[vm_set.vm_key].append(point)
                 if vm_set.run:
                     self._by_run[point.cluster, vm_set.run, point.vdi].append(point)
                 found.setdefault((point.cluster, vm_set.id, vm_set.vm_key), point)
@@ -162,6 +165,19 @@ class Sets:
             for point in set(points) - set(surplus(points)):
                 kept.update(self.members(point) if vm_of(point) else [point])
         return kept
+
+    def states_of(self, points: Collection[Point]) -> set[Point]:
+        """Return the points of state disks that a restore of these points' VMs would take."""
+        found: set[Point] = set()
+        for point in points:
+            vm_set = point.vm_set
+            if not (vm_set and vm_set.state) or point.vdi == vm_set.state:
+                continue
+            if own := self._members[point.cluster, vm_set.id].get(vm_set.state):
+                found.add(own)
+            elif earlier := [p for p in self._states[vm_set.vm_key] if p.id < point.id]:
+                found.add(earlier[-1])
+        return found
 
     def _leaves_out(self, point: Point, vdi: int) -> bool:
         """Return whether the newest set of a point's disk lacks a disk that belongs with it."""

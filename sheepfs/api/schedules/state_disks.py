@@ -8,6 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -30,10 +31,13 @@ from sheepfs.api.transfer.access import (
     image_info,
     incoming_name,
 )
+from sheepfs.cluster.holder_requests import ignore_progress
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import OWN_TAG
 from sheepfs.metadata.vm_sets import STATE_FOLDER, VmSet, is_state_disk
+
+log = logging.getLogger(__name__)
 
 _DRAFT = f"{STATE_FOLDER}/draft.raw"
 _ABANDONED_S = 3600
@@ -43,6 +47,11 @@ _CLEAN_UP_S = 5.0
 def name_of(vm_key: str) -> str:
     """Return the name of the state disk of the VM with this `VmSet.vm_key`."""
     return f"{STATE_FOLDER}/{vm_key}.raw"
+
+
+def key_of(name: str) -> str:
+    """Return the `VmSet.vm_key` of the VM with this state disk."""
+    return name.removeprefix(f"{STATE_FOLDER}/").removesuffix(".raw")
 
 
 def _is_private(disk: VdiInfo) -> bool:
@@ -100,7 +109,7 @@ async def write(
     """Store a VM's archive, unless its state disk has it already. Call `prepare_folder` first.
 
     Args:
-        copies: for a new state disk.
+        copies: how many the state disk is to have.
         is_of_host: refuse it if the host has lost a file that the former archive has.
         creating: shared by concurrent calls, whose transactions would otherwise conflict.
 
@@ -119,15 +128,19 @@ async def write(
         if not old:
             await _create(access, name, archive, copies, creating or trio.Lock())
             return
-        former = None
+        former, stored = None, b""
         with suppress(SheepError):  # A damaged archive is replaced.
             stored = await _contents(access, old)
-            if stored.startswith(archive):
-                return
-            former = Archive.decode(stored)
+            former = None if stored.startswith(archive) else Archive.decode(stored)
         if former and is_of_host:
             _check_nothing_lost(former, Archive.decode(archive))
-        await _renew(access, old, archive)
+        if not stored.startswith(archive):
+            await _renew(access, old, archive)
+    if old.copies != copies or old.is_moving:
+        try:
+            await vdis.set_copies(client, old.id, copies, ignore_progress)
+        except SheepError as error:  # The state is saved, and the next run tries again.
+            log.warning("%s did not get the %d copies of its VM's disks: %s", name, copies, error)
 
 
 async def _create(
@@ -193,7 +206,6 @@ async def delete_unused(client: Client, vm_keys: Collection[str]) -> None:
         vm_keys: those of the VMs that are known to exist.
     """
     disks = await vdis.list_all(client)
-    ids, names = {disk.id for disk in disks}, {disk.name for disk in disks}
     for disk in disks:
         is_draft = is_state_disk(disk.name) and disk.name.endswith("-draft.raw")
         is_old = abs(time.time() - disk.created) > _ABANDONED_S
@@ -204,11 +216,29 @@ async def delete_unused(client: Client, vm_keys: Collection[str]) -> None:
     for disk in (await among(client, disks)).values():
         if disk.name in used:
             continue
-        taken = sorted(await snapshots.list_all(client, disk.id), key=lambda each: each.id)
         # A restore's snapshot records no set, and the VM's disks may still be on their way.
-        last = VmSet.of(taken[-1].record.attributes) if taken else None
-        if last and ids.intersection((*last.disks, *last.left_out)) == {disk.id}:
+        if last := await _last_set(client, disk):
             with suppress(SheepError):  # The next run tries again.
-                # Disks that were deleted and then restored have new ids, but their old names.
-                if names.isdisjoint(e.name for e in (await read(client, disk)).disks.values()):
+                if not await _has_disk(client, disk, last, disks):
                     await vdis.delete(client, disk.id)
+
+
+async def _last_set(client: Client, disk: VdiInfo) -> VmSet | None:
+    """Return the set of a disk's newest snapshot."""
+    newest = max(await snapshots.list_all(client, disk.id), key=lambda each: each.id, default=None)
+    return VmSet.of(newest.record.attributes) if newest else None
+
+
+async def _has_disk(client: Client, state: VdiInfo, last: VmSet, disks: Sequence[VdiInfo]) -> bool:
+    """Return whether a disk of a VM's last set is left. A template or a CD outlives its users."""
+    own = set(last.data_disks).difference(last.shared) or last.shared_written or last.shared
+    if any(disk.id in own for disk in disks):
+        return True
+    # Disks that were deleted and then restored have new ids, but their old names.
+    names = {saved.name for saved in (await read(client, state)).disks.values()}
+    for disk in disks:
+        if disk.name in names and disk.id not in (*last.disks, *last.left_out):
+            its = await _last_set(client, disk)
+            if its is None or its.vm_key == last.vm_key:
+                return True
+    return False
