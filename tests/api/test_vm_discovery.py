@@ -61,7 +61,7 @@ def test_a_detached_disk_leaves_its_vm():
 def test_a_disk_moves_from_a_removed_domain_to_a_proxmox_guest():
     guest = Sighting(PROXMOX, "100", written=[1])
     found = find([disk(1, "images/100/a.raw")], VmSet((1,), "db", "u", "gone"), a=[guest])
-    assert [vm.key for vm in found.vms] == ["100"]
+    assert [vm.name for vm in found.vms] == ["100"]
 
 
 @pytest.mark.parametrize("holder", ["", "a"])
@@ -164,7 +164,7 @@ def proxmox(tmp_path, monkeypatch):
 
 async def test_a_proxmox_guest_has_the_disks_in_its_own_storages(proxmox):
     found = await local_vms.survey(Hypervisor(), proxmox)
-    assert (found.vms, found.error) == ([Sighting(PROXMOX, "100", written=[proxmox[0].id])], "")
+    assert [(vm.name, vm.written, vm.error) for vm in found.vms] == [("100", [proxmox[0].id], "")]
 
 
 async def test_files_that_hang_are_given_up(proxmox, monkeypatch):

@@ -12,17 +12,17 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from uuid import NAMESPACE_URL, uuid5
 
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.sightings import AGENT, DOMAIN, PROXMOX, Device, Sighting, Survey
 from sheepfs.api.names import is_data_disk
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.schedules import host_requests, state_disks
+from sheepfs.api.schedules import host_requests, proxmox_history, proxmox_keys, state_disks
+from sheepfs.api.schedules.proxmox_guests import Guest, GuestFinder, holder_of
+from sheepfs.api.schedules.proxmox_keys import History
 from sheepfs.api.transfer.access import image_info
 from sheepfs.core.errors import SheepError
-from sheepfs.core.names import folder_of
 from sheepfs.metadata.vm_sets import VmSet, proxmox_vm
 
 _NOT_REPORTED = "no host described it, so it may have had more disks than these"
@@ -35,7 +35,7 @@ class Vm:
     name: str
     """The domain's name, or Proxmox's VMID."""
     uuid: str
-    """Of a domain. A Proxmox guest gets one only if another Proxmox cluster uses its VMID too."""
+    """Of a Proxmox guest, see `proxmox_keys`: it may be made up, or empty since release 0.6."""
     host: str
     """Empty if it is unknown."""
     disks: tuple[VdiInfo, ...]
@@ -95,8 +95,12 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
     surveys = await host_requests.survey_hosts(client)
     disks = await vdis.list_all(client)
     states = await state_disks.among(client, disks)
-    finder = Finder(disks, states, surveys, last_sets(taken))
-    restored = {each.vdi_id for each in taken if image_info(each).is_restored}
+    last = last_sets(taken)
+    history = proxmox_history.of_snapshots(taken, last)
+    finder, restored = Finder(disks, states, surveys, last, history), history.restored
+    if doubtful := finder.doubtful_states():
+        saved = await proxmox_history.read_saved(client, doubtful, taken)
+        finder = Finder(disks, states, surveys, last, replace(history, saved=saved))
     # Until a restored domain is defined, only its archive knows its disks.
     if waiting := {disk.name: disk.id for disk in finder.unclaimed() if disk.id in restored}:
         used = {vm.state.id for vm in finder.vms.values() if vm.state}
@@ -104,7 +108,8 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
             with suppress(SheepError):
                 archive = await state_disks.read(client, state)
                 ids = [waiting[e.name] for e in archive.disks.values() if e.name in waiting]
-                finder.add(Vm(archive.name, archive.uuid, "", ()), ids)
+                if archive.uuid:
+                    finder.add(Vm(archive.name, archive.uuid, "", ()), ids)
     vms = sorted(finder.vms.values(), key=lambda vm: (vm.name, vm.uuid))
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
     hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
@@ -122,9 +127,7 @@ def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
 
 
 def _holder(disk: VdiInfo) -> str:
-    """Return the host whose mount holds a disk. A tool that holds it briefly does not count."""
-    owner = disk.held_by or ""
-    return owner.partition(":")[0] if ":/" in owner else ""
+    return holder_of([disk])
 
 
 class Finder:
@@ -142,12 +145,16 @@ class Finder:
         states: Mapping[str, VdiInfo],
         surveys: Mapping[str, Survey],
         last: Mapping[int, VmSet],
+        history: History | None = None,
     ) -> None:
         self.vms: dict[str, Vm] = {}
         self.last = last
         self._disks = {disk.id: disk for disk in disks if is_data_disk(disk.name, disk.record)}
         self._states = states
         self._surveys = surveys
+        self._history = history or History()
+        self._guests: dict[str, Guest] = {}
+        """Those of Proxmox VE, by key."""
         self._users: dict[int, list[str]] = {}
         """By disk: the keys of the VMs that use it."""
         self._former: dict[str, VmSet] = {}
@@ -155,7 +162,7 @@ class Finder:
         for vm_set in last.values():
             self._former.setdefault(vm_set.vm_key, vm_set)
         self._add_domains()
-        self._add_remembered(each for each in self._former.values() if self._is_of_domain(each))
+        self._add_remembered(each for each in self._former.values() if _is_of_domain(each))
         self._add_proxmox()
         self._add_agents()
         self._add_remembered(each for each in self._former.values() if each.vm)
@@ -163,6 +170,12 @@ class Finder:
     def unclaimed(self) -> list[VdiInfo]:
         """Return the disks of no VM so far."""
         return [disk for vdi, disk in self._disks.items() if vdi not in self._users]
+
+    def doubtful_states(self) -> list[VdiInfo]:
+        """Return the state disks whose archives could change the key of a Proxmox guest."""
+        states = {state_disks.key_of(name): disk for name, disk in self._states.items()}
+        keys = {key for key in states if key in self._guests or key not in self.vms}
+        return [states[key] for key in proxmox_keys.in_doubt(self._guests, keys, self._history)]
 
     def add(self, vm: Vm, ids: Iterable[int]) -> None:
         """Add a VM with these disks, unless it is known already or none of them exists."""
@@ -189,7 +202,7 @@ class Finder:
         return [self._disks[vdi] for vdi in sorted(set(ids)) if vdi in self._disks]
 
     def _holder_of(self, ids: Iterable[int]) -> str:
-        return next(filter(None, map(_holder, self._existing(ids))), "")
+        return holder_of(self._existing(ids))
 
     def _sightings(self, kind: str) -> dict[str, dict[str, Sighting]]:
         """Return the VMs of one kind, by UUID or name, and then by host."""
@@ -213,10 +226,6 @@ class Finder:
 
     def _was_of(self, vdi: int, key: str) -> bool:
         return vdi in self.last and self.last[vdi].vm_key == key
-
-    def _is_of_domain(self, vm_set: VmSet) -> bool:
-        vmids = {proxmox_vm(disk.name) for disk in self._existing(vm_set.disks)}
-        return bool(vm_set.uuid) and vm_set.vm not in vmids
 
     def _add_domains(self) -> None:
         for uuid, hosts in self._sightings(DOMAIN).items():
@@ -266,30 +275,29 @@ class Finder:
         return any(vdi in self.vms[key].written for key in self._users.get(vdi, ()))
 
     def _add_proxmox(self) -> None:
-        by_vmid: dict[str, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-        for disk in self.unclaimed():
-            if vmid := proxmox_vm(disk.name):
-                by_vmid[vmid][folder_of(disk.name)].append(disk.id)
-        configured = self._sightings(PROXMOX)
-        for vmid, folders in by_vmid.items():
-            hosts = configured[vmid]
-            guests = self._proxmox_guests(vmid, folders, hosts)
-            for its in guests:
-                ids = [vdi for folder in its for vdi in folders[folder]]
-                former = self._last_of(vmid, ids)
-                uuid = "" if former.uuid in self.vms else former.uuid
-                if len(guests) > 1:
-                    uuid = uuid or str(uuid5(NAMESPACE_URL, min(its)))
-                host = _claimant(hosts, ids) or self._holder_of(ids) or former.host
-                vm = Vm(vmid, uuid, host, ())
-                if host in hosts:
-                    seen = hosts[host]
-                    vm = replace(vm, local_id=vmid, gaps=(seen.error,) if seen.error else ())
-                    self.add(_described(vm, seen), (*ids, *seen.written, *seen.read))
-                else:
-                    vm = replace(vm, devices=_devices_of(former))
-                    ids += former.shared
-                    self.add(self._unreported(vm, ids, has_state=True), ids)
+        finder = GuestFinder(self._disks, self.last, self.silence)
+        guests = finder.find(self._sightings(PROXMOX), self._users)
+        self._guests = proxmox_keys.assign(guests, self._history, self.vms)
+        for key, guest in self._guests.items():
+            vm = Vm(guest.vmid, "" if key == guest.vmid else key, guest.host, ())
+            ids, seen = [disk.id for disk in guest.disks], guest.seen
+            if seen:
+                vm = replace(vm, local_id=guest.vmid, gaps=(seen.error,) if seen.error else ())
+                vm = _described(vm, seen)
+            else:
+                vm = self._unreported(vm, ids, has_state=True)
+            if guest.former and (not seen or seen.error):
+                vm = replace(vm, devices=(*vm.devices, *_devices_of(guest.former)))
+                ids += self._kept_disks(guest.former)
+            self.add(vm, ids)
+
+    def _kept_disks(self, former: VmSet) -> list[int]:
+        """Return the disks of a guest's last set. Proxmox VE renames one that it gives away."""
+        return [
+            disk.id
+            for disk in self._existing((*former.disks, *former.left_out))
+            if disk.id in former.shared or former.name_of(disk.id) == disk.name
+        ]
 
     def _unreported(self, vm: Vm, ids: Sequence[int], *, has_state: bool) -> Vm:
         """Describe a VM that no host reports. That is a fault only if its state may be changing."""
@@ -298,28 +306,6 @@ class Finder:
             unsaved = unsaved or f"{vm.host} uses its disks, but does not know the VM"
         texts = () if unsaved else ("no host reports its definition",)
         return replace(vm, unsaved=unsaved, uncovered=texts)
-
-    def _last_of(self, vmid: str, ids: Iterable[int]) -> VmSet:
-        sets = (self.last[vdi] for vdi in ids if vdi in self.last)
-        return next((each for each in sets if each.vm == vmid), VmSet(()))
-
-    def _proxmox_guests(
-        self, vmid: str, folders: Mapping[str, list[int]], hosts: Mapping[str, Sighting]
-    ) -> list[list[str]]:
-        """Group a VMID's folders by guest: two Proxmox clusters may each have one of that id."""
-        former = {folder: self._last_of(vmid, ids) for folder, ids in folders.items()}
-        # During a migration, two hosts may hold the disks of one guest.
-        was_one = len({each.id for each in former.values()}) == 1
-        places = {
-            folder: _claimant(hosts, ids) or ("" if was_one else self._holder_of(ids))
-            for folder, ids in folders.items()
-        }
-        known = {former[folder].uuid: host for folder, host in places.items() if host}
-        guests: dict[str, list[str]] = defaultdict(list)
-        for folder, host in places.items():
-            uuid = former[folder].uuid
-            guests[host or known.get(uuid, uuid)].append(folder)
-        return list(guests.values())
 
     def _add_agents(self) -> None:
         for name, hosts in self._sightings(AGENT).items():
@@ -350,6 +336,5 @@ def _devices_of(former: VmSet) -> tuple[Device, ...]:
     )
 
 
-def _claimant(hosts: Mapping[str, Sighting], ids: Sequence[int]) -> str:
-    """Return the host whose Proxmox guest has any of these disks in its storages."""
-    return next((host for host, seen in hosts.items() if set(seen.written).intersection(ids)), "")
+def _is_of_domain(vm_set: VmSet) -> bool:
+    return bool(vm_set.uuid) and not vm_set.vm.isdecimal()
