@@ -261,7 +261,7 @@ async def test_a_namesake_or_another_vms_disk_is_never_taken_by_mistake(tmp_path
     async with two_nights(tmp_path) as (site, repository):
         await save(site, Archive(LIBVIRT, "web", domain(name="web", uuid=OTHER_UUID)))
         await back_up(site, repository, "night-3", DISKS[1:], vm="web", uuid=OTHER_UUID)
-        with pytest.raises(VdiExistsError, match="now belongs to the VM web"):
+        with pytest.raises(VdiExistsError, match=r"the VM web uses db\.raw"):
             await restore(site.client, repository, "db", overwrite=True)
         with pytest.raises(VdiExistsError, match="another VM"):
             await restore(site.client, repository, "db", name="web")

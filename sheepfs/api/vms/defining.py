@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import socket
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,25 +16,29 @@ from sheepfs import mountinfo
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups.lineage import original_of
 from sheepfs.api.client import Client
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, MAX_BYTES, Archive
+from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
 from sheepfs.api.mounts import real_path
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import state_disks, unfinished
 from sheepfs.api.text import command, some_of
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
-from sheepfs.api.vms import libvirt_host, proxmox_host
+from sheepfs.api.vms import census, libvirt_host, proxmox_host, state_lookup
+from sheepfs.api.vms.census import Census
 from sheepfs.api.vms.choices import Choices
 from sheepfs.core.ebs_ids import SNAPSHOT, is_id
-from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.names import INTERNAL
 from sheepfs.feedback import note
 from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.mount.mountpoint import is_sheepfs
 from sheepfs.mount.worker_paths import number_of
-from sheepfs.tasks import for_each
 
 _START = {LIBVIRT: "virsh start", "qemu-server": "qm start", "lxc": "pct start"}
-_STATES_AT_ONCE = 4
 _MOUNT_S = 10.0
+_VOUCHED = INTERNAL + "equal-disks"
+"""Attribute of a state disk's snapshot: the disks that a restore found equal, as ids by name."""
+
+states_named = state_lookup.named
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,20 +80,27 @@ async def define(
     """
     choices = Choices(overwrite, keep_state, force)
     async with client.connected() as client:
-        archive = await read_archive(client, vm, snapshot)
-        disks, problems = await _find_disks(client, archive)
-        states = await states_named(client, await vdis.list_all(client), archive.uuid or vm)
+        state, archive = await _find_saved(client, vm, snapshot)
+        disks, problems = await _find_disks(client, archive, state)
+        key = state_disks.key_of(state.name)
+        uuid = "" if key == archive.name else key
+        vms = Census.of(await census.search(client), archive.name, uuid, archive)
+        running = await vms.running_on(client)
     if definition is not None:
         edited = Archive.decode(replace(archive, definition=definition).encode())
         if edited.uuid != archive.uuid:
             raise UsageError(f"the definition must keep the UUID {archive.uuid}")
         archive = edited
+    # For this host its platform is asked, and then no option helps.
+    running.pop(socket.gethostname(), None)
+    problems += [f"{sentence} (stop it there)" for sentence in running.values()]
     problems += [
-        f"{disk.name} is in use by {disk.held_by} (stop the VM there)"
-        for disk in disks.values()
-        if disk.held_by
+        f"{twin.name} has the same UUID, and is running on {twin.host} (stop it there)"
+        for twin in vms.twins()
+        if twin.is_running and twin.host not in running
     ]
-    marked = unfinished.among([*disks.values(), *states])
+    problems += _in_use(archive, disks, vms)
+    marked = unfinished.among([*disks.values(), state])
     if marked and not accept_disks:
         raise UsageError(
             f"{archive.name} was not defined, because {unfinished.PROBLEM}. To use the disks as"
@@ -107,43 +120,51 @@ async def define(
 
 async def read_archive(client: Client, vm: str, snapshot: str | None = None) -> Archive:
     """Return what is saved of a VM; see `define` for the arguments. Raises SheepError."""
-    vdis.check_text(vm=vm, snapshot=snapshot or "")
-    async with client.connected() as client, client.connect() as cluster:
-        states = await states_named(client, await vdis.list_all(client), vm)
-        if not states:
-            raise VdiNotFoundError(
-                f"the cluster has no saved definition of a VM {vm!r}: sheepctl vm list shows its"
-                " VMs, and sheepctl vm restore brings one back from a target"
+    async with client.connected() as client:
+        return (await _find_saved(client, vm, snapshot))[1]
+
+
+async def vouch_for(access: Access, snapshot: ImageInfo, disks: Sequence[VdiInfo]) -> None:
+    """Record in a state disk's snapshot that these disks equal those of its backup.
+
+    A restore leaves no trace in such a disk, so `define` could not tell that it is the right one.
+    """
+    if disks:
+        with suppress(UsageError):  # Without room for the attribute, `define` asks for --force.
+            await access.annotate(
+                snapshot, {_VOUCHED: json.dumps({disk.name: disk.id for disk in disks})}
             )
-        if states[1:]:
-            uuids = some_of([Path(state.name).stem for state in states])
-            raise UsageError(f"several VMs are called {vm}: give one of the UUIDs {uuids}")
-        tag = snapshot or ""
-        if "@" in tag[1:] or is_id(tag, SNAPSHOT):
-            tag = (await snapshots.resolve(client, tag)).tag
-        access = Access(cluster, exact_names=True)
-        image = await access.image(await access.find(states[0].name, tag.removeprefix("@")))
-        return Archive.decode(await image.read(0, min(image.size, MAX_BYTES)))
 
 
-async def states_named(client: Client, disks: Sequence[VdiInfo], vm: str) -> list[VdiInfo]:
-    """Return the state disks, among `disks`, of the VMs with this name, UUID or VMID."""
-    states, found = await state_disks.among(client, disks), []
-    if exact := states.get(state_disks.name_of(vm)):
-        return [exact]
-
-    async def look_at(state: VdiInfo) -> None:
-        try:
-            if (await state_disks.read(client, state)).name == vm:
-                found.append(state)
-        except SheepError as error:
-            note(f"{state.name} is skipped: {error}")
-
-    await for_each(look_at, list(states.values()), _STATES_AT_ONCE)
-    return found
+async def _find_saved(client: Client, vm: str, snapshot: str | None) -> tuple[VdiInfo, Archive]:
+    vdis.check_text(vm=vm, snapshot=snapshot or "")
+    tag = snapshot or ""
+    if "@" in tag[1:] or is_id(tag, SNAPSHOT):
+        tag = (await snapshots.resolve(client, tag)).tag
+    tag = tag.removeprefix("@")
+    state = await state_lookup.find(client, vm, tag)
+    return state, await state_lookup.read(client, state, vm, tag)
 
 
-async def _find_disks(client: Client, archive: Archive) -> tuple[dict[str, VdiInfo], list[str]]:
+def _in_use(archive: Archive, disks: Mapping[str, VdiInfo], vms: Census) -> Iterator[str]:
+    """Yield the disks that somebody else writes to, or relies on although this VM would write."""
+    written = census.written_sources(archive)
+    for source, disk in disks.items():
+        users = vms.users_of(disk.id)
+        readers = [vm for vm in users if vm.devices and disk.id not in vm.written]
+        if source in written and readers and not vms.is_written_by_own(disk.id):
+            yield (
+                f"it would write to {disk.name}, which must not change under"
+                f" {some_of(vms.called(readers))} (restore a copy with --name)"
+            )
+        is_only_read = source not in written and users and readers == users
+        if disk.held_by and not is_only_read and source not in archive.media:
+            yield f"{disk.name} is in use by {disk.held_by} (stop the VM there)"
+
+
+async def _find_disks(
+    client: Client, archive: Archive, state: VdiInfo
+) -> tuple[dict[str, VdiInfo], list[str]]:
     """Return a VM's disks by their sources in its definition, and the doubts about them.
 
     A restore changes a disk's id, and a rename its name, so neither is enough by itself.
@@ -162,17 +183,23 @@ async def _find_disks(client: Client, archive: Archive) -> tuple[dict[str, VdiIn
             origins = {original_of(access, [each]) for each in taken[disk.id]}
             for origin in origins | {f"{access.cluster}/{disk.id}"}:
                 heirs[origin].append(disk)
+    vouched = {
+        pair
+        for each in taken[state.id]
+        for pair in json.loads(each.attributes.get(_VOUCHED, "{}")).items()
+    }
     found, problems = {}, []
-    for source, saved in archive.disks.items():
+    for source, saved in {**archive.media, **archive.disks}.items():
+        is_needed = source in archive.disks  # Without its CD image, a drive is only left empty.
         fitting, namesake = heirs[f"{archive.cluster}/{saved.id}"], disks.get(saved.name)
         if namesake:
             found[source] = namesake
-            if namesake not in fitting:
+            if is_needed and namesake not in fitting and (saved.name, namesake.id) not in vouched:
                 problems.append(f"{saved.name} may be another disk that has taken this name")
         elif len(fitting) == 1:
             found[source] = fitting[0]
             note(f"{saved.name} is now called {fitting[0].name}")
-        else:
+        elif is_needed:
             problems.append(f"the cluster has no disk {saved.name} (restore it)")
     return found, problems
 

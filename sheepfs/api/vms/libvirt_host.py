@@ -22,7 +22,7 @@ import trio
 from sheepfs.api.hypervisor import vm_archive
 from sheepfs.api.hypervisor.virsh import run_virsh
 from sheepfs.api.hypervisor.vm_archive import NVRAM, TPM, TPM_BACKEND, Archive, state_paths
-from sheepfs.api.text import command
+from sheepfs.api.text import command, some_of
 from sheepfs.api.vms import domain_xml, host_files, libvirt_needs
 from sheepfs.api.vms.choices import Choices
 from sheepfs.core.errors import ConflictError, SheepError, StillHeldError
@@ -74,6 +74,26 @@ async def define(
             f" host, save it with `{show} --print`, edit it, and pass it with --definition FILE."
             " If you gave --snapshot, give it both times"
         ) from error
+    if own is not None and _sources(own) - _sources(domain):
+        await _note_snapshots(archive)
+
+
+def _sources(domain: Element) -> set[str]:
+    disks = (disk for disk in domain.iterfind("devices/disk") if not domain_xml.is_cdrom(disk))
+    return {domain_xml.source_of(layer) for disk in disks for layer in domain_xml.layers(disk)}
+
+
+async def _note_snapshots(archive: Archive) -> None:
+    """libvirt keeps its records of external snapshots, even if their files are no longer used."""
+    with suppress(SheepError):
+        listed = await _virsh("snapshot-list", archive.uuid, "--external", "--name")
+        if names := [name for name in listed.splitlines() if name]:
+            forget = command("virsh snapshot-delete --metadata", archive.name, names[-1])
+            note(
+                f"libvirt still lists the snapshots {some_of(names)}, but {archive.name} has other"
+                " files now. Do not revert to one that is newer than the definition; remove its"
+                f" record, as with: {forget}"
+            )
 
 
 async def _virsh(*words: str, given: str = "") -> str:

@@ -1,0 +1,173 @@
+"""What a restore would do to other VMs, and to overlays that no VM uses.
+
+Always holds: this is judged before anything is written.
+Source: docs/reference/backup-rules.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.hypervisor.vm_archive import Archive
+from sheepfs.api.names import is_data_disk
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules.discovery import Vm
+from sheepfs.api.text import command, some_of
+from sheepfs.api.transfer.access import Access, image_info
+from sheepfs.api.vms import overlays, saved
+from sheepfs.api.vms.census import Census
+from sheepfs.core.errors import VdiExistsError
+
+_COPY = "restore a copy with --name"
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What a restore is about to do, by the names that the disks have here."""
+
+    points: Mapping[str, Point]
+    """All the VM's disks."""
+    replaced: Collection[str] = ()
+    created: Collection[str] = ()
+    taken_over: Collection[str] = ()
+    """They stay as they are. But the restored VM will write to them, and does not do so now."""
+    shared: Collection[str] = ()
+    """Other VMs used them too at the time of the backup."""
+
+
+class Bystanders:
+    """Checks one restore.
+
+    Args:
+        disks: all that the cluster has.
+    """
+
+    def __init__(
+        self,
+        access: Access,
+        repository: Repository,
+        census: Census,
+        disks: Sequence[VdiInfo],
+        changes: Changes,
+    ) -> None:
+        self._access = access
+        self._repository = repository
+        self._census = census
+        self._disks = {disk.name: disk for disk in disks if is_data_disk(disk.name, disk.record)}
+        self._changes = changes
+
+    async def check(self, archive: Archive | None) -> list[str]:
+        """Return warnings. Raises VdiExistsError if the restore changes what another VM reads."""
+        changes = self._changes
+        for name in (*changes.replaced, *changes.taken_over):
+            if name in self._disks and (users := self._census.users_of(self._disks[name].id)):
+                raise self._refusal(name, users)
+        touched = [*changes.replaced, *changes.taken_over, *changes.created]
+        if not touched:
+            return []
+        mounts = overlays.known_mounts(self._disks.values(), archive)
+        names = {*self._disks, *changes.points}
+        by_base = await overlays.read(self._access, self._undescribed(), names, mounts)
+        warnings = []
+        for name in touched:
+            warnings += await self._check_overlays(name, overlays.above(by_base, name), mounts)
+        if changes.replaced:
+            warnings += [
+                f"the VMs of {host} are unknown, so check that none of them uses"
+                f" {some_of(changes.replaced)} ({why})"
+                for host, why in self._census.found.silent.items()
+            ]
+        return warnings
+
+    async def _check_overlays(
+        self, name: str, its: Sequence[VdiInfo], mounts: Collection[str]
+    ) -> list[str]:
+        """Judge what depends on one disk, given its overlays. Return warnings."""
+        for vm in self._census.others if name in self._changes.created else ():
+            # A definition can name a missing file too, not only a header.
+            is_unseen = _lacks(vm, name, mounts) and not any(each in vm.disks for each in its)
+            if is_unseen and not await self._expects(vm.disks, name):
+                raise self._refusal(name, [vm])
+        return [
+            self._judge_overlay(overlay, name)
+            for overlay in its
+            if overlay.name not in self._changes.points and not await self._expects([overlay], name)
+        ]
+
+    def _undescribed(self) -> list[VdiInfo]:
+        """Return the disks whose headers may name something that no host has told of."""
+        described = {
+            vdi
+            for vm in self._census.others
+            for device in vm.devices
+            if vm.is_reported and not device.gap
+            for vdi in device.disks
+        }
+        return [disk for disk in self._disks.values() if disk.id not in described]
+
+    def _judge_overlay(self, overlay: VdiInfo, base: str) -> str:
+        """Return the warning about an overlay that becomes invalid, if no other VM can need it."""
+        if users := self._census.users_of(overlay.id):
+            raise self._refusal(base, users)
+        what = f"{overlay.name} depends on {base}"
+        if any(disk.id == overlay.id for vm in self._census.own for disk in vm.disks):
+            return (
+                f"{what}, and is invalid after this restore. Do not start {self._census.name} with"
+                " it: run sheepctl vm define first, and then delete the overlay"
+            )
+        if silent := self._census.found.silent:
+            raise VdiExistsError(
+                f"{what}, and a VM on {some_of(silent)} may use it ({min(silent.values())})."
+                f" Nothing was changed. Delete the overlay if no VM needs it, or {_COPY}"
+            )
+        return f"{what}, and is invalid after this restore. No known VM uses it: delete it"
+
+    async def _expects(self, disks: Sequence[VdiInfo], name: str) -> bool:
+        """Return whether a missing disk returns as it was when these disks were last backed up.
+
+        Creating it then mends their VM. That is how a template returns after its linked clones.
+        """
+        if name not in self._changes.created:
+            return False
+        point = self._changes.points[name]
+        taken = [each for disk in disks for each in await self._access.snapshots(image_info(disk))]
+        tags = [each.tag for each in sorted(taken, key=lambda each: -each.snapshot)]
+        if not tags or tags[0] == point.tag:
+            return bool(tags)
+        # The snapshots of one run have one tag, and a restore keeps it.
+        points = await saved.read_points(self._repository)
+        by_tag = {each.tag: each.id for each in points if each.name == name}
+        last = next((by_tag[tag] for tag in tags if tag in by_tag), None)
+        if last is None or last == point.id:
+            return last is not None
+        then = await self._repository.point(last)
+        return point.digests is not None and (then.size, then.digest) == (point.size, point.digest)
+
+    def _refusal(self, name: str, users: Sequence[Vm]) -> VdiExistsError:
+        changes, called = self._changes, some_of(self._census.called(users))
+        who = f"the VMs {called} use" if users[1:] else f"the VM {called} uses"
+        alone = command("sheepctl backup restore", self._repository.name, str(changes.points[name]))
+        remedy = _COPY
+        if name in changes.created:
+            why = f"{who} {name}, which is missing, and may need other contents than this backup's"
+            remedy = f"first bring back the right {name} with sheepctl backup restore, or {_COPY}"
+        elif name in changes.taken_over:
+            why = f"{who} {name}, to which the restored {self._census.name} would write"
+        else:
+            why = f"{who} {name}, which differs from this backup or is damaged"
+            vdi = self._disks[name].id
+            if name in changes.shared and all(vdi in vm.written for vm in users):
+                remedy += (
+                    f", or stop all its VMs and first put it back for all: {alone} --overwrite"
+                )
+        return VdiExistsError(f"{why}. Nothing was changed: {remedy}")
+
+
+def _lacks(vm: Vm, name: str, mounts: Collection[str]) -> bool:
+    """Return whether a VM needs a missing disk. Its host tells that only in the text of a gap."""
+    paths = [rf"{re.escape(mount)}/{re.escape(name)}(?![\w./-])" for mount in mounts]
+    return any(re.search(path, device.gap) for path in paths for device in vm.devices)

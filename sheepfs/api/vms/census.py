@@ -1,0 +1,118 @@
+"""One VM among the cluster's VMs: where it runs, and which others use its disks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from itertools import filterfalse
+from typing import Self
+
+from sheepfs.api import snapshots
+from sheepfs.api.client import Client
+from sheepfs.api.hypervisor import proxmox_syntax, vm_archive
+from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
+from sheepfs.api.schedules import discovery, host_requests
+from sheepfs.api.schedules.discovery import Found, Vm
+from sheepfs.api.vms import domain_xml
+
+
+async def search(client: Client) -> Found:
+    """Ask all hosts for their VMs."""
+    return await discovery.search(client, await snapshots.list_all(client))
+
+
+@dataclass(frozen=True, slots=True)
+class Census:
+    """The VMs that were found, as seen from the one that is being restored or defined."""
+
+    found: Found
+    name: str
+    uuids: frozenset[str]
+    """That of its sets, and that in its definition. A Proxmox guest may lack either."""
+    own: tuple[Vm, ...]
+    """What was found of this VM."""
+    others: tuple[Vm, ...]
+
+    @classmethod
+    def of(cls, found: Found, name: str, uuid: str, archive: Archive | None) -> Self:
+        """Tell a VM from the others. `uuid` is that of its sets."""
+        uuids = frozenset({uuid, _uuid_in(archive) if archive else ""} - {""})
+
+        def is_own(vm: Vm) -> bool:
+            if uuid and vm.uuid == uuid:
+                return True
+            # A VMID passes to later guests, so a name decides only where nothing else can.
+            return vm.name == name and (not vm.uuid or vm.uuid in uuids or not (uuid or archive))
+
+        own, others = filter(is_own, found.vms), filterfalse(is_own, found.vms)
+        return cls(found, name, uuids, tuple(own), tuple(others))
+
+    def users_of(self, vdi: int) -> list[Vm]:
+        """Return the other VMs that read or write a disk, running or not."""
+        return [vm for vm in self.others if any(disk.id == vdi for disk in vm.disks)]
+
+    def is_written_by_own(self, vdi: int) -> bool:
+        """Return whether the VM, as it is now, writes to a disk."""
+        return any(vdi in vm.written for vm in self.own)
+
+    def called(self, vms: Collection[Vm]) -> list[str]:
+        """Return other VMs' names, with a UUID where `vm list` shows one."""
+        names = [vm.name for vm in self.found.vms]
+        return [
+            f"{vm.name} ({vm.uuid})" if vm.uuid and names.count(vm.name) > 1 else vm.name
+            for vm in vms
+        ]
+
+    def twins(self) -> list[Vm]:
+        """Return the other guests with its UUID, which Proxmox VE allows under other VMIDs."""
+        return [vm for vm in self.others if vm.uuid in self.uuids]
+
+    async def running_on(self, client: Client) -> dict[str, str]:
+        """Return the hosts on which the VM runs or may run, each with a sentence that says so."""
+        hosts = {}
+        for vm in self.own:
+            if vm.is_running:
+                hosts[vm.host] = f"{vm.name} is running on {vm.host}"
+            elif not vm.is_reported:
+                hosts.update(self._holding_hosts(vm))
+        if self.uuids and not hosts and not any(vm.is_reported for vm in self.own):
+            # A search leaves out a VM that has no disk in the cluster, as after a `blockcopy`.
+            for host, survey in (await host_requests.survey_hosts(client)).items():
+                for seen in survey.vms:
+                    if seen.is_running and self.uuids & {seen.uuid, seen.guest_uuid}:
+                        hosts[host] = f"{seen.name} is running on {host}"
+        return hosts
+
+    def _holding_hosts(self, vm: Vm) -> dict[str, str]:
+        """Return the hosts whose mounts hold a disk of a VM that no host has described."""
+        hosts = {}
+        for disk in vm.disks:
+            host, _, rest = (disk.held_by or "").partition(":")
+            is_of_others = disk.id in vm.shared and (host != vm.host or disk.id not in vm.written)
+            if ":/" in rest and not is_of_others:
+                why = f", and {self.found.silent[host]}" if host in self.found.silent else ""
+                hosts[host] = f"{vm.name} may be running on {host}: {disk.name} is open there{why}"
+        return hosts
+
+
+def _uuid_in(archive: Archive) -> str:
+    return archive.uuid or proxmox_syntax.guest_uuid(archive.definition)
+
+
+def written_sources(archive: Archive) -> set[str]:
+    """Return the sources that a saved domain writes to, and expects no other VM to use."""
+    if archive.kind != LIBVIRT:
+        return set()
+    return {
+        domain_xml.source_of(disk)
+        for disk in vm_archive.parse_domain(archive.definition).iterfind("devices/disk")
+        if not (domain_xml.is_cdrom(disk) or disk.findall("readonly") or disk.findall("shareable"))
+    }
+
+
+def cd_sources(archive: Archive) -> set[str]:
+    """Return the sources of a saved domain's CD-ROM drives."""
+    if archive.kind != LIBVIRT:
+        return set()
+    disks = vm_archive.parse_domain(archive.definition).iterfind("devices/disk")
+    return {domain_xml.source_of(disk) for disk in disks if domain_xml.is_cdrom(disk)} - {""}
