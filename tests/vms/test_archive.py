@@ -121,6 +121,12 @@ async def test_unpacking_goes_on_after_dying_before_each_rename(host, monkeypatc
     assert host.files() == {host.nvram: b"variables", host.tpm: b"secret"}
 
 
+async def test_a_varstore_comes_back_like_nvram(host):
+    await define(domain().replace("<nvram></nvram>", "<varstore path='/old/db.json'/>"))
+    place = host.root / "libvirt/qemu/varstore/db.json"
+    assert (place.read_bytes(), str(place) in host.domains[UUID]) == (b"variables", True)
+
+
 async def test_all_that_the_host_lacks_is_named_before_anything_is_written(host):
     devices = "<interface type='network'><source network='lan'/></interface>"
     devices += f"<emulator>{host.root}/qemu</emulator>{disk_xml(host.root / 'local.raw')}"

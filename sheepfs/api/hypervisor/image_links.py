@@ -33,9 +33,8 @@ SELF_CONTAINED = frozenset(
 
 QCOW_HEADER = struct.Struct(">4sIQII")
 """The magic, the version, the offset and length of the backing file's name, the cluster bits."""
-QCOW2_DATA_FILE = 0x44415441
-"""The type of the header extension with the data file's name."""
-_QCOW2_BACKING_FORMAT = 0xE2792ACA
+_QCOW2_DATA_FILE, _QCOW2_BACKING_FORMAT = 0x44415441, 0xE2792ACA
+"""Types of header extensions."""
 _QCOW2_HAS_DATA_FILE = 1 << 2
 _QED_HAS_BACKING_FILE, _QED_IS_BACKED_BY_RAW = 1 << 0, 1 << 2
 _VHD_DIFFERENCING = 4
@@ -103,14 +102,14 @@ def links(head: bytes, image_format: str) -> list[Link]:
 
 
 def guess_format(head: bytes) -> str:
-    """Return the format that these first bytes suggest, or `RAW` if it names no other files."""
+    """Return the format that these first bytes suggest, or `RAW` for one without other files."""
     return next((name for magic, name in _SIGNATURES.items() if re.match(magic, head)), RAW)
 
 
-def qcow2_extensions(head: bytes) -> dict[int, bytes]:
-    """Return the header extensions of a qcow2 image by their types, in their order."""
-    _, _, name_offset, _, cluster_bits = QCOW_HEADER.unpack_from(head)
-    offset, found = qcow2_extensions_offset(head), {}
+def _qcow2_extensions(head: bytes) -> dict[int, bytes]:
+    """Return the header extensions of a qcow2 image by their types."""
+    _, version, name_offset, _, cluster_bits = QCOW_HEADER.unpack_from(head)
+    offset, found = 72 if version == 2 else struct.unpack_from(">I", head, 100)[0], {}
     while offset < (name_offset or 1 << min(cluster_bits, 21)):
         kind, length = struct.unpack_from(">II", head, offset)
         if not kind:
@@ -118,12 +117,6 @@ def qcow2_extensions(head: bytes) -> dict[int, bytes]:
         found[kind] = _part(head, offset + 8, length)
         offset += 8 + length + -length % 8
     return found
-
-
-def qcow2_extensions_offset(head: bytes) -> int:
-    """Return where the fixed fields of a qcow2 header end."""
-    version = QCOW_HEADER.unpack_from(head)[1]
-    return 72 if version == 2 else int(struct.unpack_from(">I", head, 100)[0])
 
 
 def _expect(condition: object) -> None:
@@ -152,10 +145,10 @@ def _qcow(head: bytes) -> list[Link]:
 
 
 def _qcow2(head: bytes) -> list[Link]:
-    name, extensions, found = _qcow_backing(head, (2, 3)), qcow2_extensions(head), []
+    name, extensions, found = _qcow_backing(head, (2, 3)), _qcow2_extensions(head), []
     has_features = QCOW_HEADER.unpack_from(head)[1] >= 3
     if has_features and struct.unpack_from(">Q", head, 72)[0] & _QCOW2_HAS_DATA_FILE:
-        found.append(Link(DATA, _text(extensions.get(QCOW2_DATA_FILE, b"")), RAW))
+        found.append(Link(DATA, _text(extensions.get(_QCOW2_DATA_FILE, b"")), RAW))
     if name:
         found.append(Link(BACKING, name, _text(extensions.get(_QCOW2_BACKING_FORMAT, b""))))
     return found

@@ -15,7 +15,7 @@ from sheepfs.api.hypervisor import libvirt_elements as elements
 from sheepfs.api.hypervisor import vm_archive
 from sheepfs.api.hypervisor.guests import Domain
 from sheepfs.api.hypervisor.image_files import ImageFiles, Parts
-from sheepfs.api.hypervisor.image_links import BACKING, DATA, RAW
+from sheepfs.api.hypervisor.image_links import DATA, RAW
 from sheepfs.api.hypervisor.libvirt_elements import QEMU
 from sheepfs.api.hypervisor.sightings import Device, Sighting
 
@@ -101,21 +101,18 @@ class _Reader:
     def _follow_layer(self, parts: Parts, layer: Element, *, is_written: bool) -> None:
         """Add an image and those below it. Where the XML names them, libvirt ignores the header."""
         source, path = elements.source_of(layer), self._path_of(layer)
-        data, backing = layer.find("source/dataStore"), layer.find("backingStore")
+        below = elements.layers_below(layer)
         if path:
-            named = [role for role, each in ((DATA, data), (BACKING, backing)) if each is not None]
             image_format = elements.format_of(layer)
-            self._files.follow(parts, path, image_format, is_written=is_written, overridden=named)
+            self._files.follow(parts, path, image_format, is_written=is_written, overridden=below)
             # The definition may know it as `pool/volume`.
             parts.disks = {source if key == path else key: vdi for key, vdi in parts.disks.items()}
         elif source:
             parts.reasons.append(f"{_described(layer)} is not a disk of this cluster")
         elif layer.get("type", "file") not in ("file", "block", "volume", "network", "dir"):
             parts.reasons.append(_UNKNOWN)
-        if data is not None:
-            self._follow_layer(parts, data, is_written=is_written)
-        if backing is not None:
-            self._follow_layer(parts, backing, is_written=False)
+        for role, each in below.items():
+            self._follow_layer(parts, each, is_written=is_written and role == DATA)
 
     def _path_of(self, layer: Element) -> str:
         """Return the path of a layer that may be a disk of the cluster, or an overlay on one."""

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from xml.etree.ElementTree import Element
 
+from sheepfs.api.hypervisor.image_links import BACKING, DATA
+
 QEMU = "{http://libvirt.org/schemas/domain/qemu/1.0}"
 EXCLUSIONS = "metadata/{urn:sheepfs:backup}exclude"
 """Its text has the names of the devices that need no backup."""
@@ -149,6 +151,12 @@ def is_medium(element: Element) -> bool:
         return element.tag in BOOT_FILES
     is_removable = element.get("device") == "floppy" or source_of(element).endswith(".iso")
     return element.get("device") == "cdrom" or (is_removable and bool(element.findall("readonly")))
+
+
+def layers_below(layer: Element) -> dict[str, Element]:
+    """Return a layer's data file and backing file by role, where the XML overrides the header."""
+    paths = {DATA: "source/dataStore", BACKING: "backingStore"}
+    return {role: below for role, path in paths.items() for below in layer.iterfind(path)}
 
 
 def source_of(layer: Element) -> str:

@@ -1,7 +1,8 @@
 """The plan for restoring a VM under another name, beside the original.
 
 Always holds:
-- Neither the copy's definition nor its qcow2 headers name a disk of the original.
+- Neither the copy's definition nor its images' headers name a file of the original, except for
+  those that no guest writes: CD images, kernels and the templates of Proxmox VE.
 - Names, UUID and MAC addresses follow from the new name, so a repeated restore makes the same copy.
 """
 
@@ -9,12 +10,15 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 from uuid import UUID, uuid5
+from xml.etree.ElementTree import Element
 
 from sheepfs.api.backups.points import Point
-from sheepfs.api.hypervisor import vm_archive
+from sheepfs.api.hypervisor import image_links, libvirt_elements, vm_archive
+from sheepfs.api.hypervisor.image_links import BACKING, RAW, UNDECLARED, HeaderError, Link
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, SavedDisk
 from sheepfs.api.vms import backing, domain_xml, proxmox_config
 from sheepfs.core.errors import UsageError
@@ -23,7 +27,16 @@ from sheepfs.metadata.vm_sets import proxmox_vm
 
 ReadPoint = Callable[[Point, int], Awaitable[bytes]]
 """Returns a point's first bytes."""
-_PROXMOX_TEMPLATE = re.compile(r"\.\./(\d+)/base-\1-[^/]+")
+_PROXMOX_TEMPLATE = re.compile(r"(?:^|/)(\d+)/base-\1-[^/]+$")
+
+
+class _Image(NamedTuple):
+    """A disk of the backup, as the original opens it."""
+
+    name: str
+    format: str
+    below: Element | None = None
+    """The definition's `backingStore` for it, which counts in place of what its header says."""
 
 
 class Copy:
@@ -31,6 +44,7 @@ class Copy:
 
     Attributes:
         names: the name of each disk of the copy, by the original disk's name.
+        shared: the disks that the copy reads together with the original. They keep their names.
         key: the copy's `VmSet.vm_key`.
     """
 
@@ -44,7 +58,8 @@ class Copy:
         if archive:
             self.is_proxmox = archive.kind != LIBVIRT
         else:
-            self.is_proxmox = all(proxmox_vm(name) == old for name in self._points)
+            own = (name for name in self._points if not self._is_others_template(name))
+            self.is_proxmox = all(proxmox_vm(name) == old for name in own)
         if self.is_proxmox:
             vm_archive.check_vmid(new)
             if int(new) < 100:
@@ -52,12 +67,25 @@ class Copy:
         else:
             vm_archive.check_domain_name(new)
         self.key = str(uuid5(UUID(archive.uuid), new)) if archive and archive.uuid else new
-        self.names = {name: self._renamed(name) for name in self._points}
-        if len({*self.names, *self.names.values()}) < 2 * len(self.names):
+        self._sources = sources_in(archive, points) if archive else {}
+        self.shared = self._shared(points)
+        renamed = {name: self._renamed(name) for name in self._points if name not in self.shared}
+        if len({*self._points, *renamed.values()}) < len(self._points) + len(renamed):
             raise UsageError(
                 f"the disks of {new} would clash with those of {old}: use another name"
             )
-        self._sources = sources_in(archive, points) if archive else {}
+        self.names = {name: renamed.get(name, name) for name in self._points}
+
+    def _shared(self, points: Sequence[Point]) -> set[str]:
+        if self.is_proxmox:
+            return {n for n in self._points if self._is_others_template(n) or _is_proxmox_cd(n)}
+        if self._archive is None:
+            return set()
+        media = _names_of(self._archive.media, self._archive.cluster, points)
+        return {*media.values()} - {*self._sources.values()}
+
+    def _is_others_template(self, name: str) -> bool:
+        return bool(_PROXMOX_TEMPLATE.search(name)) and proxmox_vm(name) != self._old
 
     def _renamed(self, disk: str) -> str:
         if self.is_proxmox:
@@ -72,44 +100,82 @@ class Copy:
 
     async def headers(self, read: ReadPoint) -> dict[str, bytes]:
         """Return new first bytes for each overlay, by its new name. Raises UsageError."""
-        headers, images = {}, self._images()
-        for name in images:  # It grows by the backing files that are found.
-            head = await read(self._points[name], backing.HEAD_BYTES)
-            if backing.has_data_file(head):
-                raise self._refusal(f"{name} keeps its data in an external file")
-            if not (file := backing.backing_file(head)):
-                continue
-            if base := self._member(name, file):
-                # Relative, so that it is right wherever the cluster is mounted.
-                path = posixpath.relpath(f"/{self.names[base]}", f"/{folder_of(self.names[name])}")
-                if ":" in path:  # QEMU would take the part before it for a protocol.
-                    path = f"./{path}"
-                headers[self.names[name]] = backing.with_backing_file(head, path)
-                if base not in images and not backing.is_backed_by_raw(head):
-                    images.append(base)
-            elif not (self.is_proxmox and _PROXMOX_TEMPLATE.fullmatch(file)):
-                raise self._refusal(f"{name} has the backing file {file}, which this backup lacks")
+        headers, images = {}, [*self._top_images()]
+        for image in images:  # It grows by the backing files that are found.
+            is_plain = image.format in image_links.SELF_CONTAINED
+            head = b"" if is_plain else await read(self._points[image.name], backing.HEAD_BYTES)
+            link = self._backing_link(image, head)
+            base = self._base_of(image, link)
+            if base and base not in images and base.name not in self.shared:
+                images.append(base)
+            # Only a template of Proxmox VE stays in the header as it is.
+            if link and (base or image.below is not None):
+                path = self._path_from(image.name, base.name) if base else ""
+                headers[self.names[image.name]] = backing.with_backing_file(head, path)
         return headers
 
-    def _images(self) -> list[str]:
-        """Return the disks that may be qcow2 images. A raw disk's first bytes are the guest's."""
+    def _top_images(self) -> Iterator[_Image]:
+        """Yield the disks that the VM opens itself. A raw disk's first bytes are the guest's."""
         if self._archive is None or self.is_proxmox:
-            return [name for name in self._points if not name.endswith(".raw")]
-        images = []
-        for disk in vm_archive.parse_domain(self._archive.definition).iterfind("devices/disk"):
-            name, kind = self._sources.get(domain_xml.source_of(disk)), domain_xml.format_of(disk)
-            if name and kind == "qcow2":
-                images.append(name)
-            elif name and kind != "raw":
-                raise self._refusal(f"{name} has the format {kind}, which may name other files")
-        return images
+            for name in self._points:
+                if name not in self.shared and not name.endswith(".raw"):
+                    yield _Image(name, UNDECLARED)
+            return
+        for element in libvirt_elements.holders(vm_archive.parse_domain(self._archive.definition)):
+            if element.tag == "loader":
+                if (path := libvirt_elements.path_of(element)) not in self._sources:
+                    raise self._refusal(f"it writes to the firmware {path}, which the backup lacks")
+                yield _Image(self._sources[path], element.get("format", RAW))
+            elif element.tag == "disk" and domain_xml.source_of(element) in self._sources:
+                yield self._image_of(element)
 
-    def _member(self, overlay: str, file: str) -> str | None:
-        """Return the disk of the backup that an overlay's backing file is."""
-        paths = (source for source, name in self._sources.items() if name == overlay)
-        path = posixpath.join(posixpath.dirname(next(paths, "")), file)
-        name = posixpath.normpath(posixpath.join(folder_of(overlay), file))
-        return self._sources.get(path) or (name if name in self._points else None)
+    def _image_of(self, layer: Element) -> _Image:
+        if (source := domain_xml.source_of(layer)) not in self._sources:
+            raise self._refusal(f"it has the backing file {source}, which this backup lacks")
+        if layer.findall("source/dataStore"):
+            raise self._refusal(f"{self._sources[source]} keeps its data in an external file")
+        image_format = domain_xml.format_of(layer)
+        return _Image(self._sources[source], image_format, layer.find("backingStore"))
+
+    def _backing_link(self, image: _Image, head: bytes) -> Link | None:
+        """Return the backing file in a header. Refuse a header that cannot be changed safely."""
+        image_format = image.format or image_links.guess_format(head)
+        try:
+            links = image_links.links(head, image_format)
+        except HeaderError as error:
+            raise self._refusal(f"{image.name} {error}") from error
+        # QEMU looks for a data file in its own working directory, so no name fits every host.
+        if any(link.role != BACKING for link in links):
+            raise self._refusal(f"{image.name} keeps its data in an external file")
+        if links and image_format != "qcow2":
+            raise self._refusal(f"{image.name} is an overlay in the format {image_format}")
+        return links[0] if links else None
+
+    def _base_of(self, image: _Image, link: Link | None) -> _Image | None:
+        """Return the disk of the backup that lies below an image, if the copy needs its own."""
+        if image.below is not None:
+            return self._image_of(image.below) if domain_xml.source_of(image.below) else None
+        if link is None:
+            return None
+        if self.is_proxmox and link.name.startswith("../") and _PROXMOX_TEMPLATE.search(link.name):
+            return None
+        sources = (source for source, name in self._sources.items() if name == image.name)
+        try:
+            path, image_format = link.locate(next(sources, ""))
+            name = posixpath.normpath(link.locate(image.name)[0])
+        except HeaderError as error:
+            raise self._refusal(f"{image.name} {error}") from error
+        if path in self._sources:
+            return _Image(self._sources[path], image_format)
+        if name in self._points:
+            return _Image(name, image_format)
+        raise self._refusal(f"{image.name} has the backing file {path}, which this backup lacks")
+
+    def _path_from(self, overlay: str, base: str) -> str:
+        """Return a relative path, so that it is right wherever the cluster is mounted."""
+        path = posixpath.relpath(f"/{self.names[base]}", f"/{folder_of(self.names[overlay])}")
+        # QEMU would take the part before a colon for a protocol.
+        return f"./{path}" if ":" in path else path
 
     def _refusal(self, why: str) -> UsageError:
         return UsageError(
@@ -122,23 +188,39 @@ class Copy:
         old = self._archive
         assert old is not None
         if self.is_proxmox:
-            config, left_out = proxmox_config.make_copy(old.definition, self.name, self._points)
+            copied = self._points.keys() - self.shared
+            config, left_out = proxmox_config.make_copy(old.definition, self.name, copied)
             return replace(old, name=self.name, definition=config), left_out
         # `vm define` replaces these paths with those in its host's mount.
         paths = {name: f"/mnt/vdis/{name}" for name in ids}
         sources = {source: paths[self.names[name]] for source, name in self._sources.items()}
         domain = vm_archive.parse_domain(old.definition)
         left_out = domain_xml.make_copy(domain, self.name, self.key, sources)
-        disks = {paths[name]: SavedDisk(vdi, name) for name, vdi in ids.items()}
+        disks = {paths[n]: SavedDisk(vdi, n) for n, vdi in ids.items() if n not in self.shared}
+        media = {
+            source: SavedDisk(ids.get(disk.name, disk.id), disk.name)
+            for source, disk in old.media.items()
+            if disk.name in ids or cluster == old.cluster
+        }
         xml = domain_xml.as_text(domain)
-        return Archive(LIBVIRT, self.name, xml, old.files, disks, cluster), left_out
+        return Archive(LIBVIRT, self.name, xml, old.files, disks, cluster, media), left_out
+
+
+def _is_proxmox_cd(name: str) -> bool:
+    return f"/{folder_of(name)}".endswith("/template/iso")
 
 
 def sources_in(archive: Archive, points: Sequence[Point]) -> dict[str, str]:
     """Return the name of the disk for each of a domain's sources that has one of these points."""
+    return _names_of(archive.disks, archive.cluster, points)
+
+
+def _names_of(
+    disks: Mapping[str, SavedDisk], cluster: str, points: Sequence[Point]
+) -> dict[str, str]:
     found = {}
-    for source, disk in archive.disks.items():
-        by_id = (point for point in points if point.disk == f"{archive.cluster}/{disk.id}")
+    for source, disk in disks.items():
+        by_id = (point for point in points if point.disk == f"{cluster}/{disk.id}")
         # A restored VM's archive has the former ids until its host saves it again.
         by_name = (point for point in points if point.name == disk.name)
         if point := next(by_id, None) or next(by_name, None):

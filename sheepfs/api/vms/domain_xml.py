@@ -11,6 +11,7 @@ from copy import deepcopy
 from xml.etree import ElementTree
 from xml.etree.ElementTree import Element
 
+from sheepfs.api.hypervisor import libvirt_elements
 from sheepfs.api.hypervisor.libvirt_elements import QEMU
 from sheepfs.api.hypervisor.libvirt_elements import format_of as format_of
 from sheepfs.api.hypervisor.libvirt_elements import source_of as source_of
@@ -37,7 +38,7 @@ _CHOSEN_BY_LIBVIRT = (
     "devices/channel[@type='unix']/source",
     "devices/vsock/cid",
     "devices/*/log",
-    "os/nvram/source",
+    "os/nvram/source[@file]",
     f"{TPM_BACKEND}/source[@type='dir']",
 )
 """These must differ between two domains, and a domain works without them."""
@@ -102,7 +103,8 @@ def make_copy(domain: Element, name: str, uuid: str, sources: Mapping[str, str])
     """Turn a domain into one that can run beside it. Return what had to be left out.
 
     Args:
-        sources: the new path for each source that was copied.
+        sources: the new path for each source that was copied. With a disk, it must have all that
+            the definition names below that disk. It must also have writable firmware.
     """
     domain.findall("name")[0].text, domain.findall("uuid")[0].text = name, uuid
     left_out = [what for path, what in _EXCLUSIVE.items() if remove(domain, path)]
@@ -120,15 +122,36 @@ def make_copy(domain: Element, name: str, uuid: str, sources: Mapping[str, str])
         mac.set("address", f"52:54:00:{digest[:3].hex(':')}")
     for devices in domain.iterfind("devices"):
         _free_consoles(devices)
-        for disk in devices.findall("disk"):
-            # libvirt then follows the images' headers, which the restore has checked.
-            remove(disk, "backingStore")
-            if (old := source_of(disk)) in sources:
-                set_source(disk, sources[old])
-            elif old and not is_cdrom(disk):
-                devices.remove(disk)
-                left_out.append(f"the disk {old}")
-    return left_out
+    return [*left_out, *_separate_data(domain, sources)]
+
+
+def _separate_data(domain: Element, sources: Mapping[str, str]) -> Iterator[str]:
+    """Point a copy at its own files. Remove and yield whatever else may hold the guest's data."""
+    parents = {child: parent for parent in domain.iter() for child in parent}
+    for element in list(libvirt_elements.holders(domain)):
+        if element.tag == "disk" and source_of(element) in sources:
+            remove(element, "mirror")
+            for layer in list(layers(element)):
+                set_source(layer, sources[source_of(layer)])
+        elif element.tag == "loader":
+            element.text = sources[libvirt_elements.path_of(element)]
+        elif element.tag == "nvram":
+            remove(element, "source")
+            yield "the storage for UEFI variables"
+        elif element.tag != "disk" and not libvirt_elements.is_medium(element):
+            parents[element].remove(element)
+            yield f"the device {libvirt_elements.name_of(element)}"
+        elif source_of(element) and not libvirt_elements.is_medium(element):
+            parents[element].remove(element)
+            yield f"the disk {source_of(element)}"
+
+
+def move_files(domain: Element, paths: Mapping[str, str]) -> None:
+    """Give new paths to the files that are not disks, such as a kernel or writable firmware."""
+    for element in libvirt_elements.holders(domain):
+        place, path = libvirt_elements.path_element(element), libvirt_elements.path_of(element)
+        if place is not None and path in paths:
+            place.text = paths[path]
 
 
 def _free_consoles(devices: Element) -> None:
