@@ -131,7 +131,8 @@ class _Reader:
     def _follow_other(self, parts: Parts, element: Element) -> None:
         if path := elements.path_of(element):
             self._files.follow(parts, path, element.get("format", RAW), is_written=True)
-            if parts.disks and element.tag in ("memory", "pstore"):
+            # Only through virtio-pmem can the guest make the host flush such a file.
+            if parts.disks and (element.tag == "pstore" or element.get("model") == "nvdimm"):
                 parts.reasons.append(f"{path} is used as memory, so a snapshot may lack changes")
         elif not _is_harmless_card(element):
             source = elements.source_of(element) if element.tag == "filesystem" else ""
