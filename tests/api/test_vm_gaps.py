@@ -83,8 +83,8 @@ def test_many_gaps_are_counted_and_each_change_is_news():
         return only
 
     first = finding("vdd is one file")
-    assert f"of 60 VMs: VM db (u01): {LOCAL.gap}; " in first.text
-    assert first.text.endswith(f"and {60 - first.text.count('VM db')} more, see sheepctl vm list")
+    assert f"of 60 VMs: VM db (u01): {LOCAL.gap}. " in first.text
+    assert first.text.endswith(f"are {60 - first.text.count('VM db')} more: see sheepctl vm list")
     assert len(first.text) < MOST_TEXT
     assert first.gist == finding("vdd is one file").gist != finding("vdd is another").gist
 
@@ -107,6 +107,8 @@ def test_a_silent_host_is_named_once_if_it_may_have_a_covered_vm():
         found = gaps.find("s", schedules("*"), Found(vms, silent=SILENT), covered)
         texts = [each.text.partition(": ")[2] for each in findings(found, warnings=warnings)]
         assert texts == expected
+    found = gaps.find("s", schedules("*"), Found(silent=SILENT), [], strayed={"u": "b 1"})
+    assert (found.silent_hosts, found.strayed) == (SILENT, {"u": "b 1"})
 
 
 @simulated

@@ -148,8 +148,8 @@ class RunRecord(Record):
     gap_digest: str = field(default="", metadata=LATER)
     """Changes when any gap does, also beyond the limit."""
     strayed: dict[str, str] = field(default_factory=dict)
-    """By the key of a VM that has moved to disks outside the schedule: the ids of its former disks.
-    The snapshots that show this expire, so each run passes it on to the next."""
+    """By the key of a VM that has moved to disks outside the schedule: its host and the ids of its
+    former disks, with spaces between. The snapshots that show this expire, so runs pass it on."""
     silent_hosts: dict[str, str] = field(default_factory=dict)
     """By host, up to a limit: why it has not told its VMs, although the run needed them."""
     silent_count: int = field(default=0, metadata=LATER)

@@ -246,11 +246,11 @@ def _silent_hosts(name: str, run: RunRecord) -> Iterator[Finding]:
 
 def _list_some(texts: Sequence[str], count: int) -> str:
     """Join as many texts as fit, and say how many of `count` are left."""
-    lengths = accumulate(len(text) + len("; ") for text in texts)
+    lengths = accumulate(len(text) + len(". ") for text in texts)
     shown = list(texts[: max(1, sum(length <= MAX_LISTED for length in lengths))])
     if count > len(shown):
-        shown.append(f"and {count - len(shown)} more, see sheepctl vm list")
-    return "; ".join(shown)
+        shown.append(f"There are {count - len(shown)} more: see sheepctl vm list")
+    return ". ".join(shown)
 
 
 def _wrong_clocks(status: Status, now: float) -> Iterator[Finding]:

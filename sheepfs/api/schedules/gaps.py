@@ -59,13 +59,14 @@ def find(
             texts = run.lacking(vm) if vm.is_reported or vm.unsaved else []
         elif vm.is_reported and (former := run.former_disks(vm)) and (texts := run.bare(vm)):
             texts.insert(0, "it no longer uses the disks that the schedule backed up")
-            gaps.strayed[vm.key] = " ".join(map(str, former))
+            gaps.strayed[vm.key] = " ".join([vm.host, *map(str, former)])
         if texts:
             gaps.vms[vm_label(vm.name, vm.uuid, ambiguous)] = _join(texts)
+    for key, noted in run.strayed.items():
+        # While its host does not answer, the VM is probably still there.
+        if _host_of(noted) not in found.answered and not (key in vms and vms[key].is_reported):
+            gaps.strayed[key] = noted
     if found.silent:
-        # Any of those hosts may have such a VM, which must not be forgotten meanwhile.
-        reported = {key for key, vm in vms.items() if vm.is_reported}
-        gaps.strayed.update({key: ids for key, ids in run.strayed.items() if key not in reported})
         _add_silent_hosts(gaps, found, covered)
     return gaps
 
@@ -105,7 +106,7 @@ class _Run:
     def former_disks(self, vm: Vm) -> list[int]:
         """Return the schedule's disks that a VM without a set has stopped using."""
         if vm.key in self.strayed:
-            former = [int(vdi) for vdi in self.strayed[vm.key].split()]
+            former = [int(vdi) for vdi in self.strayed[vm.key].split(" ")[1:]]
         else:
             last, schedule = self._last_sets.get(vm.key, VmSet(())), self.schedules[self.name]
             # A disk that has been deleted since is not covered, but its name still matches.
@@ -174,9 +175,14 @@ def _add_silent_hosts(gaps: Gaps, found: Found, covered: Sequence[VdiInfo]) -> N
         host, is_mount = holder.partition(":")[0], ":/" in holder
         if is_mount and host in found.silent and (host, disk.id) not in known:
             unexplained[host].append(disk.name)
-    hosts = {*unexplained, *(vm.host for vm in vms)}
+    hosts = {*unexplained, *(vm.host for vm in vms), *map(_host_of, gaps.strayed.values())}
     gaps.silent_hosts.update({host: why for host, why in found.silent.items() if host in hosts})
     gaps.unexplained.update({host: some_of(names, 3) for host, names in unexplained.items()})
+
+
+def _host_of(noted: str) -> str:
+    """Return the host in a value of `RunRecord.strayed`."""
+    return noted.partition(" ")[0]
 
 
 def _is_platform_volume(disk: VdiInfo) -> bool:
