@@ -19,19 +19,21 @@ import re
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import target_clock
+from sheepfs.api.backups import obstacles, target_clock
 from sheepfs.api.backups.index import backup_id
+from sheepfs.api.backups.obstacles import Obstacle, Obstacles
 from sheepfs.api.backups.points import Point, by_disk, oldest_first
 from sheepfs.api.backups.repository import BACKUPS, ID, IN_FLIGHT, Listing, Repository
 from sheepfs.api.backups.retention import CLOCK_SKEW_S
 from sheepfs.api.backups.sets import Sets
+from sheepfs.api.backups.sides import Verdict
 from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
 from sheepfs.api.client import Client
 from sheepfs.core.errors import MALFORMED, UsageError, VdiNotFoundError
@@ -89,6 +91,8 @@ class Catalogue:
     displaced: Sequence[Point]
     """The earlier namesakes."""
     deleted: Sequence[Disk]
+    names: dict[str, str] = field(default_factory=dict)
+    """Of all `disks`, by `Point.disk`."""
 
     @property
     def deleted_ids(self) -> set[str]:
@@ -107,7 +111,8 @@ class Catalogue:
         existing = [disk.point for disk in reversed(last) if not disk.deleted_by]
         current = {point.name: point for point in existing}
         displaced = [point for point in existing if current[point.name] is not point]
-        return cls(disks, current, displaced, [disk for disk in reversed(last) if disk.deleted_by])
+        deleted = [disk for disk in reversed(last) if disk.deleted_by]
+        return cls(disks, current, displaced, deleted, {d.point.disk: d.point.name for d in disks})
 
 
 _OF_LISTING: WeakKeyDictionary[Listing, Catalogue] = WeakKeyDictionary()
@@ -124,10 +129,28 @@ async def read(repository: Repository) -> Catalogue:
 
 async def read_with_sets(repository: Repository) -> tuple[Catalogue, Sets]:
     """Like `read`, with the newest sets, and the older ones of the VMs that need them."""
+    found, sets, _ = await read_for_restore(repository)
+    return found, sets
+
+
+async def read_for_restore(repository: Repository) -> tuple[Catalogue, Sets, Obstacles]:
+    """Like `read_with_sets`, and return what both leave out."""
     listing = await repository.recent_listing()
     index = await _Index.load(repository, listing)
+    verdict = await index.judge_sides()
     found = _OF_LISTING[listing] = Catalogue.of(await index.disks())
-    return found, await index.sets(found.deleted_ids)
+    sets, points = await index.sets(found.deleted_ids), index.manifests()
+    return found, sets, Obstacles(points, await index.unreadable(points), verdict)
+
+
+async def obstacles_beside(repository: Repository, points: Sequence[Point]) -> Obstacles:
+    """Return the obstacles of a target, after `Repository.read_points` has given these points."""
+    listing, unreadable = repository.last_listing, []
+    if listing and (repository.unreadable or listing.unfinished):
+        index = await _Index.of_catalogues(repository, listing)
+        await index.take_listed()
+        unreadable = await index.unreadable(points)
+    return Obstacles(points, unreadable, Verdict.of(points, repository.kept_sides))
 
 
 async def disk_names(repository: Repository, listing: Listing) -> dict[str, str]:
@@ -193,11 +216,11 @@ async def _own_entries(client: Client, index: _Index) -> list[Entry]:
         """Disks and snapshots share one counter, and a run takes its snapshots before this."""
         return counter is None or item > int(counter.value) or owners.get(item, vdi) != vdi
 
-    for (cluster, vdi, born), points in index.points.items():
+    for (cluster, vdi, born), points in (index.lost | index.points).items():
         if cluster != client.session.config.cluster:
             continue
         before = index.of_owner.get((cluster, vdi, born)) or Entry(cluster, vdi, born, {})
-        entry = before._replace(points=points, name="")
+        entry = before._replace(points=points | index.lost.get((cluster, vdi, born), {}), name="")
         ids = vdi, points[max(points)]
         if vdi in existing and born in (0, existing[vdi][1]):
             entry = entry._replace(name=existing[vdi][0], is_deleted=False, era=era)
@@ -261,6 +284,7 @@ class _Index:
     Attributes:
         sources: the names of the catalogues that were used, with their clusters and entries.
         points: for each disk, its listed points with the ids of their snapshots.
+        lost: likewise its points whose manifests have vanished, although nobody has forgotten them.
         of_owner: what each disk's own cluster has said of it.
         deleted_by: by point, the clusters that report its disk deleted.
     """
@@ -269,15 +293,27 @@ class _Index:
         self.listing = listing
         self.sources: dict[str, tuple[str, list[Entry]]] = {}
         self.points: dict[_DiskId, dict[str, int]] = defaultdict(dict)
+        self.lost: dict[_DiskId, dict[str, int]] = defaultdict(dict)
         self.of_owner: dict[_DiskId, Entry] = {}
         self.deleted_by: dict[str, set[str]] = {}
         self._repository = repository
         self._names: dict[tuple[str, str], str] = {}
         self._manifests: dict[str, Point] = {}
+        self._damaged: set[str] = set()
+        self._verdict = Verdict.of((), {})
 
     @classmethod
     async def load(cls, repository: Repository, listing: Listing) -> _Index:
         """Read the catalogues, and the manifests that they do not account for."""
+        index = await cls.of_catalogues(repository, listing)
+        await index._read(await index.take_listed())
+        for point in index._manifests.values():
+            index.points[point.cluster, point.vdi, point.born][point.id] = point.snapshot
+        return index
+
+    @classmethod
+    async def of_catalogues(cls, repository: Repository, listing: Listing) -> _Index:
+        """Read only the catalogues."""
         index = cls(repository, listing)
         try:
             await index.read_catalogues()
@@ -285,7 +321,6 @@ class _Index:
             # Later runs have replaced it. Without it, deleted disks would seem to exist.
             index = cls(repository, await repository.listing())
             await index.read_catalogues()
-        await index._assign_points()
         return index
 
     async def read_catalogues(self) -> None:
@@ -327,7 +362,8 @@ class _Index:
                 self.deleted_by.pop(backup, None)
                 self._names[cluster, backup] = entry.name
 
-    async def _assign_points(self) -> None:
+    async def take_listed(self) -> Collection[str]:
+        """Assign the points that the catalogues list to their disks; return the others."""
         left, turn = dict(self.listing.finished), Turn()
         for entry in (entry for _, entries in self.sources.values() for entry in entries):
             await turn.give_way()
@@ -336,26 +372,75 @@ class _Index:
                 if left.get(backup) == self._repository.manifest_name(backup, identity):
                     self.points[entry.cluster, entry.vdi, entry.born][backup] = snapshot
                     del left[backup]
-        await self._read(left)
-        for point in self._manifests.values():
-            self.points[point.cluster, point.vdi, point.born][point.id] = point.snapshot
+                elif backup in self.listing.unfinished:
+                    self.lost[entry.cluster, entry.vdi, entry.born][backup] = snapshot
+        return left
+
+    def manifests(self) -> list[Point]:
+        """Return the points that were read, oldest first."""
+        return oldest_first(self._manifests.values())
+
+    def _usable(self) -> list[Point]:
+        return oldest_first(p for p in self._manifests.values() if not self._verdict.objection(p))
+
+    async def unreadable(self, read: Iterable[Point]) -> list[Obstacle]:
+        """Return the points whose manifests are lost, or were found damaged beside those `read`."""
+        found, finished = self._repository.unreadable, self.listing.finished
+        errors = {backup: why for backup, why in found.items() if backup in finished}
+        lost = [backup for points in self.lost.values() for backup in points]
+        if lost:  # A backup may have finished between the listing and the catalogue.
+            unfinished = (await self._repository.listing()).unfinished
+            errors |= dict.fromkeys(unfinished.intersection(lost), "its manifest is missing")
+        if not errors:
+            return []
+        disks = {
+            backup: f"{cluster}/{vdi}"
+            for (cluster, vdi, _), points in (*self.points.items(), *self.lost.items())
+            for backup in points
+        }
+        names = {point.disk: point.name for point in read}
+        names |= {f"{e.cluster}/{e.vdi}": e.name for e in self.of_owner.values() if e.name}
+        return await obstacles.of_unreadable(self._repository, self.listing, errors, disks, names)
+
+    async def judge_sides(self) -> Verdict:
+        """Find out which sides count. `disks` and `sets` then leave out the others' points."""
+        await self._read_newest()
+        known = self._repository.kept_sides
+        asked = (point for point in self._manifests.values() if point.cluster not in known)
+        for cluster, recovery in {(p.cluster, each) for p in asked for each in p.side or ()}:
+            # The recovered metadata lacked these snapshots, so they may be of another side.
+            unknown = range(recovery.known + 1, recovery.first)
+            own = (points for disk, points in self.points.items() if disk[0] == cluster)
+            apart = ([b for b, snapshot in points.items() if snapshot in unknown] for points in own)
+            await self._read([max(some) for some in apart if some])
+        if Verdict.of(self._manifests.values(), known).undecided:
+            await self._read([b for points in self.points.values() for b in sorted(points)[-2:]])
+        self._verdict = Verdict.of(self._manifests.values(), known)
+        return self._verdict
 
     async def _read(self, backups: Collection[str]) -> None:
-        unread = [backup for backup in backups if backup not in self._manifests]
+        unread = [b for b in backups if b not in self._manifests and b not in self._damaged]
         points, damaged = await self._repository.read_points(self.listing, unread)
         self._manifests |= {point.id: point for point in points}
+        self._damaged.update(damaged)
         for backup, error in sorted(damaged.items()):
             note(f"point {backup} of {self._repository.name} is left out: {error}")
 
-    async def disks(self) -> list[Disk]:
-        """Read the newest manifest of each disk; return the disks in the order of those."""
+    async def _read_newest(self) -> None:
         await self._read([max(points) for points in self.points.values()])
         for points in self.points.values():
             last = max(points)
-            # The last backup is damaged, or may be one of an older snapshot.
-            if last not in self._manifests or points[last] < max(points.values()):
+            is_usable = last in self._manifests and not self._verdict.objection(
+                self._manifests[last]
+            )
+            # Or the last backup may be one of an older snapshot.
+            if not is_usable or points[last] < max(points.values()):
                 await self._read(points.keys() - {last})
-        ordered = oldest_first(self._manifests.values())
+
+    async def disks(self) -> list[Disk]:
+        """Read the newest manifest of each disk; return the disks in the order of those."""
+        await self._read_newest()
+        ordered = self._usable()
         newest = {group[-1].id: max(each.id for each in group) for group in by_disk(ordered)}
         return [
             Disk(
@@ -371,7 +456,7 @@ class _Index:
         """After `disks`, read as many more manifests as it takes to find each disk's best point."""
         done: set[tuple[str, int]] = set()
         while True:
-            sets = Sets(oldest_first(self._manifests.values()), deleted)
+            sets = Sets(self._usable(), deleted)
             if not (more := sets.undecided() - done):
                 return sets
             wanted = (points for disk, points in self.points.items() if disk[:2] in more)

@@ -143,7 +143,7 @@ class Follower:
             # Its own report may be outdated: the disk may have left the trash since.
             if deleted_by - {self._access.cluster}:
                 for disk in self._unpaired(_ancestry(point, continues, kept), point.name):
-                    if vm_of(point) in self._of_vm and not is_state(point):
+                    if is_shared(point) or (vm_of(point) in self._of_vm and not is_state(point)):
                         self._kept[disk.vdi] = disk, point
                     else:
                         await self._delete(disk, point)
@@ -166,7 +166,9 @@ class Follower:
         """
         ended = {vm for vm, points in self._of_vm.items() if self._has_ended(points, applied)}
         for disk, last in self._kept.values():
-            points = self._of_vm[vm_of(last)]
+            # A shared disk does not record which VMs had it.
+            vms = self._of_vm.keys() if is_shared(last) else [vm_of(last)]
+            points = [point for vm in vms for point in self._of_vm[vm]]
             data = [point for point in points if not is_state(point)]
             # If only its state disk is left, the VM's new disks may not be in the target yet.
             is_whole = all(p.name in applied and not _needs(p, last) for p in data or points)
@@ -332,6 +334,11 @@ class Follower:
         await vdis.rename(self._client, disk.vdi, name)
         self._named[name] = replace(self._named.pop(disk.name), name=name)
         note(f"{disk.name} is now {name}")
+
+
+def is_shared(point: Point) -> bool:
+    """Return whether several VMs used a point's disk."""
+    return point.vm_set is not None and point.vdi in point.vm_set.shared
 
 
 def _needs(point: Point, other: Point) -> bool:

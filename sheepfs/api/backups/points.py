@@ -12,17 +12,46 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from functools import reduce
 from operator import xor
-from typing import Self
+from typing import Any, NamedTuple, Self
 
 from sheepfs.api.names import candidates
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.ebs_ids import SNAPSHOT, Ids, is_id
-from sheepfs.core.errors import UsageError, VdiNotFoundError
+from sheepfs.core.errors import MALFORMED, UsageError, VdiNotFoundError
 from sheepfs.core.names import split_name
 from sheepfs.feedback import note
 from sheepfs.metadata.vm_sets import VmSet
 from sheepfs.units import parse_period
+
+
+class Recovery(NamedTuple):
+    """A recovery of a cluster's metadata, which began a timeline."""
+
+    id: str
+    """That of the timeline."""
+    known: int
+    """The last id of a disk or snapshot that the recovered metadata had."""
+    first: int
+    """The ids of the timeline's own disks and snapshots are higher."""
+    began: float
+    is_of_member: bool
+    """It took one member of etcd, while the others may have run on."""
+
+
+Side = tuple[Recovery, ...]
+"""The recoveries that a cluster has been through, oldest first."""
+
+
+def _parse_side(rows: Any) -> Side | None:
+    """Return None for invalid rows, so that the data stays usable without them."""
+    try:
+        return tuple(
+            Recovery(str(name), int(known), int(first), float(began), bool(is_of_member))
+            for name, known, first, began, is_of_member, *_ in rows
+        )
+    except MALFORMED:
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +91,10 @@ class Point:
     """The `disk` whose place this one took, by a restore under its name; empty if there is none."""
     vm_set: VmSet | None = field(default=None, compare=False, repr=False)
     """Its VM and its sibling disks. Releases up to 0.5 recorded none."""
+    side: Side | None = field(default=None, compare=False, repr=False)
+    """Of its cluster, when the snapshot was taken. Releases up to 0.6 recorded none."""
+    has_unknown_set: bool = field(default=False, compare=False, repr=False)
+    """Its manifest records a set that this version cannot read. This is not stored."""
 
     @property
     def disk(self) -> str:
@@ -88,7 +121,9 @@ class Point:
     def encode(self) -> bytes:
         """Return it as it is stored."""
         content = asdict(self)
-        del content["vm_set"]
+        del content["vm_set"], content["has_unknown_set"]
+        if self.side is None:
+            del content["side"]
         if self.vm_set:
             content["vm_set"] = self.vm_set.encode()
         return json.dumps(content).encode()
@@ -99,7 +134,9 @@ class Point:
         raw = json.loads(data)
         raw["settings"] = DiskSettings.parse(raw["settings"])
         raw["pages"] = {int(number): sys.intern(backup) for number, backup in raw["pages"].items()}
-        raw["vm_set"] = VmSet.decode(raw.get("vm_set", ""))
+        vm_set = VmSet.decode(raw.get("vm_set", ""))
+        raw["has_unknown_set"] = bool(raw.get("vm_set")) and vm_set is None
+        raw["vm_set"], raw["side"] = vm_set, _parse_side(raw.get("side"))
         if raw.get("digests"):
             raw["digests"] = {int(number): digest for number, digest in raw["digests"].items()}
         return cls(**{each.name: raw[each.name] for each in fields(cls) if each.name in raw})

@@ -7,6 +7,7 @@ Source: docs/internals/vm-sets.md.
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ from sheepfs.api.backups.following import (
     clashes,
     former_name,
     free_path,
+    is_shared,
     name_aside,
 )
 from sheepfs.api.backups.points import Point, includes, versions_of
@@ -28,7 +30,7 @@ from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
 from sheepfs.api.transfer.switching import UPDATED, is_same
 from sheepfs.core.errors import ConflictError, SnapshotNotFoundError
-from sheepfs.core.names import INTERNAL
+from sheepfs.core.names import DIGEST, INTERNAL
 from sheepfs.core.record_format import LATER, Record
 from sheepfs.feedback import note
 from sheepfs.metadata.vm_sets import is_state_disk
@@ -37,6 +39,8 @@ RECEIVED = INTERNAL + "received-set"
 """Attribute of a standby's snapshot: a `ReceivedSet`."""
 _MISSING = "0/1"
 """Stands for the members that the target lacks. No disk has the id 0."""
+_MAX_GAPS = 1500
+"""Bytes. The mark shares the room of a snapshot's attributes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,13 @@ class ReceivedSet(Record):
     has_old_state: bool = field(default=False, metadata=LATER)
     """That state disk could not be renewed for this set."""
     uuid: str = field(default="", metadata=LATER)
+    shared: str = field(default="", metadata=LATER)
+    """Its shared disks, each as `vdi/snapshot=digest`. They belong to no VM, so they are not among
+    `snapshots`: none goes back for a VM, and no VM for them."""
+    shared_written: str = field(default="", metadata=LATER)
+    """Likewise, but a VM writes to them, so no later state will do."""
+    gaps: str = field(default="", metadata=LATER)
+    """What the VM had, but the set lacks; one sentence on each line."""
 
     @property
     def vm_key(self) -> str:
@@ -63,22 +74,43 @@ class ReceivedSet(Record):
         return [f"{self.cluster}/{each}" for each in self.snapshots.split()]
 
 
-def mark_of(point: Point, sets: Sets, covered: Collection[str]) -> str:
+def mark_of(point: Point, sets: Sets, covered: Collection[str], gaps: Sequence[str] = ()) -> str:
     """Return `RECEIVED` for a point; empty if it needs no other.
 
     Args:
         covered: the ids of all points that the standby should have.
+        gaps: of the point's set.
     """
     if not (own := point.vm_set):
         return ""
-    members = (each for each in sets.members(point) if each.id in covered and not is_state(each))
-    ids = sorted(f"{each.vdi}/{each.snapshot}" for each in members)
+    members = [each for each in sets.members(point) if not is_state(each)]
+    private = (each for each in members if each.id in covered and not is_shared(each))
+    ids = sorted(f"{each.vdi}/{each.snapshot}" for each in private)
+    shared = {p.vdi: f"{p.vdi}/{p.snapshot}={p.digest}" for p in members if is_shared(p)}
     if not sets.fits(point):
         ids.append(_MISSING)
     received = ReceivedSet(
-        own.vm, point.cluster, " ".join(ids), bool(own.state), bool(own.has_old_state), own.uuid
+        own.vm,
+        point.cluster,
+        " ".join(ids),
+        bool(own.state),
+        bool(own.has_old_state),
+        own.uuid,
+        shared=" ".join(shared[vdi] for vdi in sorted(shared.keys() - own.shared_written)),
+        shared_written=" ".join(shared[vdi] for vdi in sorted(shared.keys() & own.shared_written)),
+        gaps=_fitted(gaps),
     )
     return received.encode().decode() if own.vm or ids[1:] else ""
+
+
+def _fitted(gaps: Sequence[str]) -> str:
+    """Return the value of `ReceivedSet.gaps`."""
+    lines = list(gaps)
+    while len(json.dumps(lines)) > _MAX_GAPS:
+        lines.pop()
+    if len(lines) < len(gaps):
+        lines.append(f"{len(gaps) - len(lines)} more, which sheepctl vm list TARGET shows")
+    return "\n".join(lines)
 
 
 class Received:
@@ -87,6 +119,7 @@ class Received:
     def __init__(self, access: Access, found: Sequence[ImageInfo]) -> None:
         self._access = access
         self._present = set(map(access.identity, found))
+        self._digests = {each.attributes[DIGEST] for each in found if each.attributes.get(DIGEST)}
         self._updates: dict[str, list[ImageInfo]] = defaultdict(list)
         for each in sorted(found, key=lambda each: each.snapshot):
             if each.is_marked(UPDATED):
@@ -181,6 +214,33 @@ class Received:
             if sets[each.name].vm_key not in whole
             and not all(includes(reached, one) for one in sets[each.name].identities())
         }
+
+    def vms(self) -> list[ReceivedSet]:
+        """Return each VM's last set that its disks have."""
+        agreed = sorted(map(self._agreed, self._updates.values()), key=lambda each: each.snapshot)
+        sets = [(each, _set_of(each.attributes)) for each in agreed]
+        # A state disk stands only for a VM whose disks are all shared.
+        of_data = [own for each, own in sets if not (is_state_disk(each.name) and own.snapshots)]
+        return list({own.vm_key: own for own in of_data if own.vm}.values())
+
+    def without_shared(self) -> dict[str, str]:
+        """Return the disks whose VM lacks a shared disk as its set had it, each with that VM."""
+        reached = versions_of(self._present, {})
+
+        def has(cluster: str, shared: str, *, may_be_later: bool) -> bool:
+            snapshot, _, digest = shared.partition("=")
+            identity = f"{cluster}/{snapshot}"
+            is_same = identity in self._present or digest in self._digests
+            return is_same or (may_be_later and includes(reached, identity))
+
+        lacking = [
+            own
+            for own in self.vms()
+            if not all(has(own.cluster, each, may_be_later=True) for each in own.shared.split())
+            or not all(has(own.cluster, e, may_be_later=False) for e in own.shared_written.split())
+        ]
+        sets = {name: _set_of(self._agreed(own).attributes) for name, own in self._updates.items()}
+        return {name: own.vm for name, own in sets.items() if own in lacking}
 
     def without_state(self) -> dict[str, str]:
         """Return the disks whose set has arrived without a current state, each with its VM."""

@@ -28,7 +28,7 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from sheepfs.api.backups.index import Page, Piece, backup_id, decode_page
-from sheepfs.api.backups.points import Point, oldest_first
+from sheepfs.api.backups.points import Point, Side, oldest_first
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import (
     Bucket,
@@ -139,8 +139,16 @@ class Listing:
         return dict(found)
 
     @cached_property
+    def _last_number(self) -> int:
+        return max(_last_with_room(self.started), self.reached)
+
+    @cached_property
     def _numbers(self) -> Iterator[int]:
-        return count(max(_last_with_room(self.started), self.reached) + 1)
+        return count(self._last_number + 1)
+
+    def is_stray(self, backup: str) -> bool:
+        """Return whether an id is so high that later backups get lower ones."""
+        return _number(backup) > self._last_number
 
     def next_id(self) -> str:
         """Return an id that sorts after all others, except strays that leave no room for more."""
@@ -154,6 +162,9 @@ class Repository:
         name: the target's name in the cluster, or its URL.
         shares_listing: set by a run over many disks, which then use one listing for a while.
         pins: the names of those that were put through this object, and not deleted yet.
+        kept_sides: by a cluster's id, the side that it is on, if it was asked (`sides.learn`).
+        last_listing: the one that `read_points` was last given.
+        unreadable: by id, what is wrong with each manifest that `read_points` could not read.
     """
 
     def __init__(self, store: Store, key: Key, name: str = "") -> None:
@@ -164,6 +175,9 @@ class Repository:
         self._manifests: dict[str, Point] | None = None
         self.shares_listing = False
         self.pins: set[str] = set()
+        self.kept_sides: dict[str, Side] = {}
+        self.last_listing: Listing | None = None
+        self.unreadable: dict[str, str] = {}
         self._shared: Listing | None = None
         self._shared_until = 0.0
         self._shared_by: set[int] = set()
@@ -411,6 +425,10 @@ class Repository:
                     damaged[backup] = error
 
         await for_each(read, backups, IN_FLIGHT)
+        self.last_listing = listing
+        for point in points:
+            self.unreadable.pop(point.id, None)
+        self.unreadable |= {backup: str(error) for backup, error in damaged.items()}
         return oldest_first(points), damaged
 
     async def points(self) -> list[Point]:

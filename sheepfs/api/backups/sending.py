@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from sheepfs.api import doubts, snapshots, vdis
-from sheepfs.api.backups import history, in_use, targets
+from sheepfs.api.backups import history, in_use, sides, targets
 from sheepfs.api.backups.inventory import IDLE_CHECK_S, Inventory
 from sheepfs.api.backups.lineage import original_of
 from sheepfs.api.backups.points import Point, versions_of
@@ -318,11 +318,13 @@ class _Backup:
         with suppress(VdiNotFoundError):
             _, disk = await vdis.get_record(Client.over(access.connection), found.vdi)
         settings = DiskSettings.of(disk) if disk else await access.settings(found)
+        recoveries = sides.side_of(access.connection.router.map)
+        side = tuple(each for each in recoveries if each.first < found.snapshot)
         draft = Point(
             listing.next_id(), found.name, found.tag, found.created, found.size, found.copies,
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
             settings, found.allocated, versions=versions_of(earlier, known),
-            vm_set=_own_set(found),
+            vm_set=_own_set(found), side=side,
         )  # fmt: skip
         # The snapshot that the restore left may be deleted by now.
         inherited = on[1].continues if on and on[1].disk == draft.disk else ""

@@ -19,8 +19,9 @@ from sheepfs.api.backup_state.calendar import DAYS, parse_days, parse_times, par
 from sheepfs.api.backups import history, restoring, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
-from sheepfs.api.schedules import leases, members, offsite, status
+from sheepfs.api.schedules import leases, members, offsite, promoted_vms, status
 from sheepfs.api.schedules.outcome import Outcome
+from sheepfs.api.schedules.promoted_vms import PromotedVm
 from sheepfs.api.schedules.records import (
     MAX_LAG_S,
     VERIFY_EVERY_S,
@@ -218,7 +219,7 @@ async def _stop_standby(client: Client, name: str) -> None:
     async with leases.leased(client.session.store) as lease:
         held, outcome = await _seize(client, name, lease, patience_s=0), Outcome()
         async with client.connected() as connected:
-            await offsite.settle(connected, held.schedule, outcome)
+            await offsite.settle(connected, held.schedule, outcome, name)
         for disk, why in outcome.errors.items():
             note(f"{disk} has an unfinished update: {why}")
         await leases.release(client, held, replace(held.run, is_open=False))
@@ -296,6 +297,7 @@ class Promoted:
     """Why an update of a disk that was cut short could not be cleared up."""
     target_error: str
     """Why nothing newer could be applied; empty if the target has answered."""
+    vms: tuple[PromotedVm, ...] = ()
 
 
 async def promote(client: Client, name: str) -> Promoted:
@@ -316,9 +318,11 @@ async def promote(client: Client, name: str) -> Promoted:
                 left_s = max(give_up - trio.current_time(), offsite.LIST_S / 2)
                 await offsite.apply(connected, schedule, outcome, left_s, name)
             behind, outcome.errors = outcome.passed_over | outcome.errors, {}
-            await offsite.settle(connected, schedule, outcome)
+            await offsite.settle(connected, schedule, outcome, name)
             behind = await offsite.make_whole(connected, name, outcome) | behind
-            disks = [disk.name for disk in await members.covered(connected, schedule)]
+            disks = await offsite.followed(connected, schedule, name)
+            sets = await offsite.received_vms(connected, name)
+            vms = await promoted_vms.describe(connected, sets, is_first=not schedule.promoted)
         await _change(client, name, paused=True, promoted=True)
         await leases.release(client, held, outcome.ending(held.run, time.time()))
     target_error = behind.pop(offsite.target_step(schedule.standby), "")
@@ -328,7 +332,7 @@ async def promote(client: Client, name: str) -> Promoted:
         if restoring.UPDATED in each.record.attributes
     }
     ready = {disk: tags.get(disk) for disk in disks if disk not in outcome.errors}
-    return Promoted(ready, behind, outcome.errors, target_error)
+    return Promoted(ready, behind, outcome.errors, target_error, tuple(vms))
 
 
 async def _seize(client: Client, name: str, lease: int, patience_s: float) -> leases.Claim:

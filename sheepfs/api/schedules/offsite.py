@@ -20,9 +20,20 @@ from dataclasses import replace
 import trio
 
 from sheepfs.api import vdis
-from sheepfs.api.backups import catalogue, choosing, following, history, restoring, sending, targets
+from sheepfs.api.backups import (
+    catalogue,
+    choosing,
+    followed_disks,
+    following,
+    history,
+    restoring,
+    sending,
+    sides,
+    targets,
+)
+from sheepfs.api.backups.obstacles import how_to_name
 from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.received_sets import Received, mark_of
+from sheepfs.api.backups.received_sets import Received, ReceivedSet, mark_of
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sets import old_state_warning
 from sheepfs.api.client import Client
@@ -206,7 +217,9 @@ async def apply(
             await restoring.update(client, repository, point, deep=False, of_set=marks[disk])
             current[disk] = point.created
             vdi = (await vdis.get(client, disk)).id
-            received = members.Member(name, vdi, target, point.created, point=point.id)
+            # A disk that has only joined is not missed once its VM does without it.
+            has_joined = not (schedule.matches(disk) or is_state_disk(disk))
+            received = members.Member(name, vdi, target, point.created, has_joined, point.id)
             await _record_received(client, received, known.get(vdi))
         releases[disk](*work[disk], marks[disk])
         _free_if_failed(outcome, disk)
@@ -224,6 +237,7 @@ async def apply(
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
+            await sides.learn(client, repository)
             follower, points, marks = await _follow_catalogue(
                 access, repository, schedule, outcome, known
             )
@@ -274,7 +288,7 @@ def _disks_to_update(
 
 async def _record_received(client: Client, new: members.Member, old: members.Member | None) -> None:
     if old and old.received == new.received:
-        new = replace(new, is_released=old.is_released)
+        new = replace(new, is_released=new.is_released or old.is_released)
     if new.schedule and old != new:
         await members.change(client, [new])
 
@@ -289,27 +303,55 @@ async def _follow_catalogue(
     """Apply renames and deletions. Also return each disk's point, and the mark of its set."""
     choice = await choosing.read(repository)
     found, sets = choice.catalogue, choice.sets
-    newest = [disk.point for disk in found.disks]
-    states = {(p.cluster, p.vm_set.state) for p in newest if p.vm_set and schedule.matches(p.name)}
-    state_names = {point.name for point in newest if (point.cluster, point.vdi) in states}
+    joined = followed_disks.beside(found, schedule.matches)
+    # No set names a deleted template any more, but its copy has to go too.
+    if deleted := {disk.point.name for disk in found.deleted if following.is_shared(disk.point)}:
+        names = await access.connection.catalog.names.all()
+        joined |= deleted.intersection(names.get(m.vdi) for m in known.values() if m.is_released)
 
     def matches(name: str) -> bool:
-        return name in state_names or schedule.matches(name)
+        return name in joined or schedule.matches(name)
 
     outcome.passed_over = {
         name: f"{choice.passed_over[name]}. To take it all the same: "
         + command("sheepctl backup restore --update", repository.name, point.id)
         for name, point in choice.waiting.items()
-        if schedule.matches(name) and point.cluster != access.cluster
+        if point.cluster != access.cluster
+        if schedule.matches(name) or (name in joined and not is_state_disk(name))
     }
     if waiting := sorted(outcome.passed_over):
         more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
         outcome.notes.append(f"{waiting[0]}{more}: {choice.passed_over[waiting[0]]}")
     follower = following.Follower(access, repository, matches, outcome)
     points = await follower.arrange(found, known)
+    _report_obstacles(choice, points, matches, access.cluster, repository.name, outcome)
+    points = {name: point for name, point in points.items() if point.disk not in choice.stopped}
     covered = {point.id for name, point in found.current.items() if matches(name)}
-    marks = {name: mark_of(point, sets, covered) for name, point in points.items()}
+    marks = {name: mark_of(p, sets, covered, choice.gaps(p)) for name, p in points.items()}
     return follower, points, marks
+
+
+def _report_obstacles(
+    choice: choosing.Choice,
+    points: Mapping[str, Point],
+    matches: Callable[[str], bool],
+    cluster: str,
+    target: str,
+    outcome: Outcome,
+) -> None:
+    """Record an error for each disk that gets no update, because a newer backup is of no use."""
+    stopped = {
+        each.name or f"point {each.id}": each
+        for each in choice.obstacles.alone()
+        if (not each.name or matches(each.name)) and not each.disk.startswith(f"{cluster}/")
+    }
+    stopped |= {
+        name: choice.stopped[p.disk] for name, p in points.items() if p.disk in choice.stopped
+    }
+    for name, obstacle in stopped.items():
+        with outcome.step(name):
+            raise obstacle.error(how_to_name(target))
+    outcome.notes += choice.obstacles.verdict.warnings(points.values())
 
 
 @asynccontextmanager
@@ -325,11 +367,28 @@ async def make_whole(client: Client, name: str, outcome: Outcome) -> dict[str, s
     async with _received(client, name) as received:
         await received.make_whole(outcome)
         old = {disk: old_state_warning(vm) for disk, vm in received.without_state().items()}
+        old |= {
+            disk: f"a disk that VM {vm} shares with other VMs is missing, or of another time"
+            for disk, vm in received.without_shared().items()
+        }
         return old | {
             disk: f"no backup is here for all disks of {f'VM {vm}' if vm else 'its set'}, so they"
             " may not match. A disk that the other site has deleted is in the trash"
             for disk, vm in received.broken().items()
         }
+
+
+async def received_vms(client: Client, name: str) -> list[ReceivedSet]:
+    """Return the set that each VM of a standby has, after `make_whole`."""
+    async with _received(client, name) as received:
+        return received.vms()
+
+
+async def followed(client: Client, schedule: ScheduleRecord, name: str) -> list[str]:
+    """Return a standby's disks: those that match, and those that have joined their VMs."""
+    own = {m.vdi for m in await members.list_all(client) if m.schedule == name and m.is_released}
+    joined = [disk for vdi, disk in (await client.catalog.names.all()).items() if vdi in own]
+    return sorted({*joined, *(disk.name for disk in await members.covered(client, schedule))})
 
 
 def _summarize(
@@ -354,11 +413,13 @@ async def _cancel_if_lost(
     scope.cancel()
 
 
-async def settle(client: Client, schedule: ScheduleRecord, outcome: Outcome) -> list[str]:
-    """Clear up after updates that were cut short; return the matching disks."""
-    names = [disk.name for disk in await members.covered(client, schedule)]
+async def settle(
+    client: Client, schedule: ScheduleRecord, outcome: Outcome, name: str = ""
+) -> list[str]:
+    """Clear up after the updates of the standby `name` that were cut short; return its disks."""
+    names = await followed(client, schedule, name)
     states = filter(is_state_disk, (await client.catalog.names.all()).values())
-    for name in sorted({*names, *states}):
-        with outcome.step(name):
-            await restoring.settle(client, name)
+    for disk in sorted({*names, *states}):
+        with outcome.step(disk):
+            await restoring.settle(client, disk)
     return names

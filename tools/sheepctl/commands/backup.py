@@ -18,19 +18,21 @@ from sheepctl.output import answer, complain, print_json, print_list
 from sheepfs import poller
 from sheepfs.api import clocks, snapshots
 from sheepfs.api.backups import (
+    catalogue,
     choosing,
     last_points,
     points,
     pruning,
     restoring,
     sending,
+    sides,
     targets,
     verifying,
 )
+from sheepfs.api.backups.obstacles import how_to_name
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sets import Sets
 from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.backups.target_clock import ClockError
 from sheepfs.api.client import Client, open_client
@@ -45,6 +47,7 @@ from sheepfs.service import keep_freed_memory, share_one_heap
 from sheepfs.units import format_size, parse_since
 
 _Item = TypeVar("_Item")
+_SIDE_MARKS = {sides.GIVEN_UP: "given up", sides.UNDECIDED: "undecided"}
 
 
 @asynccontextmanager
@@ -70,7 +73,10 @@ async def opened_target(
                 )
             client = client or await stack.enter_async_context(open_client(arguments))
             opening = targets.opened(client, arguments.target, as_of=as_of)
-        yield await stack.enter_async_context(opening)
+        repository = await stack.enter_async_context(opening)
+        if client:
+            await sides.learn(client, repository)
+        yield repository
 
 
 async def _each(
@@ -95,7 +101,7 @@ async def _each(
         try:
             line, facts = await work(item)
         except SheepError as error:
-            if len(items) == 1:
+            if len(items) == 1 and not failures:
                 raise
             report(name, error)
             gc.collect()  # Earlier errors hold their packs in cycles.
@@ -167,17 +173,27 @@ async def backup_run(arguments: Namespace) -> int:
 async def backup_list(arguments: Namespace) -> int:
     async with opened_target(arguments) as repository:
         known = await repository.points()
+        obstacles = await catalogue.obstacles_beside(repository, known)
     names = [points.disk_name(known, text) for text in arguments.names]
-    times = points.listed_times(known)
+    times, verdict = points.listed_times(known), obstacles.verdict
+    shown = [point for point in known if not names or point.name in names]
+    marks = {point.id: _SIDE_MARKS.get(verdict.objection(point)) for point in shown}
+    for warning in verdict.warnings(shown):
+        note(warning)
+    for each in obstacles.unreadable:
+        if each.id not in repository.unreadable:  # The others have had their note.
+            note(str(each))
+    more = ("SIDE",) if any(marks.values()) else ()
     return print_list(
         arguments,
-        [_facts(point) for point in known if not names or point.name in names],
+        [_facts(point) | {"side": marks[point.id]} for point in shown],
         "id" if arguments.ids else None,
         f"No backups yet. Make one: {command('sheepctl backup run', arguments.target)} VDI",
-        ("POINT", "DISK", "SNAPSHOT", "TAKEN", ">SIZE", ">ADDED", "SCHEDULE"),
+        ("POINT", "DISK", "SNAPSHOT", "TAKEN", ">SIZE", ">ADDED", "SCHEDULE", *more),
         lambda point: (
             *(point["id"], point["name"], point["tag"], times[point["id"]]),
             *(format_size(point["size"]), format_size(point["stored"]), point["schedule"] or "-"),
+            *([point["side"] or "-"] if more else []),
         ),
     )
 
@@ -214,22 +230,24 @@ async def backup_restore(arguments: Namespace) -> int:
 async def _choose(
     arguments: Namespace, repository: Repository
 ) -> tuple[list[Point], dict[str, SheepError]]:
-    """Return the points to restore, and the VMs that they do not make whole."""
+    """Return the points to restore, and the VMs and disks that are not whole or get none."""
     if arguments.all:
         mixed = getattr(arguments, "mixed", False)
         choice = await choosing.read(repository, arguments.at or "", mixed=mixed)
-        chosen = choice.points(getattr(arguments, "skip_deleted", False))
+        skip_deleted = getattr(arguments, "skip_deleted", False)
+        chosen = choice.points(skip_deleted)
         if choice.passed_over:
             note("--mixed takes each disk's newest point instead")
-        return chosen, {f"VM {vm}": VdiNotFoundError(why) for vm, why in choice.broken.items()}
-    known = await repository.points()
-    if arguments.at:
-        chosen = points.choose_at(known, arguments.names, arguments.at)
-    else:
-        chosen = points.choose(known, arguments.names, None)
-    for warning in Sets(known).mixtures(chosen):
-        note(f"warning: {warning}")
-    return chosen, {}
+        failures: dict[str, SheepError] = {
+            f"VM {vm}": VdiNotFoundError(why) for vm, why in choice.broken.items()
+        }
+        for what, obstacle in choice.refusals(skip_deleted).items():
+            failures[what] = obstacle.error(how_to_name(repository.name))
+        return chosen, failures
+    chosen, refused = await choosing.choose_named(repository, arguments.names, arguments.at or "")
+    if refused and len(arguments.names) == 1:
+        raise refused[arguments.names[0]]
+    return chosen, refused
 
 
 def _check_restore(arguments: Namespace) -> None:

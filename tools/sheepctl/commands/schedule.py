@@ -6,6 +6,7 @@ import logging
 import signal
 import time
 from argparse import Namespace
+from dataclasses import asdict
 from typing import Any
 
 import trio
@@ -169,14 +170,21 @@ async def schedule_promote(arguments: Namespace) -> int:
         complain(f"{disk} lacks all or part of its newest backup: {why}")
     for disk, why in done.errors.items():
         complain(f"{disk} has an unfinished update: {why}")
+    for vm in done.vms:
+        for gap in vm.gaps:
+            say(f"warning: VM {vm.name}: {gap}")
     facts = {
         "name": name,
+        "vms": [asdict(vm) for vm in done.vms],
         "disks": [{"name": disk, "tag": tag} for disk, tag in done.disks.items()],
         "behind": done.behind,
         "errors": done.errors,
         "target_error": done.target_error or None,
     }
     lines = [f"{disk}: {tag or 'no backup was applied'}" for disk, tag in done.disks.items()]
+    if commands := [vm.define_command for vm in done.vms if vm.define_command]:
+        lines.append("Before you start these VMs, define each on the host that is to run it:")
+        lines += [f"  {each}" for each in commands]
     if done.errors:
         lines.append(
             f"{name} is promoted, but only the disks above are ready: repeat for the others"
