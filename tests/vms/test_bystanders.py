@@ -179,6 +179,8 @@ async def test_a_vm_that_runs_elsewhere_gets_no_twin(tmp_path, host, surveys):
         async with site.held_elsewhere("moved.qcow2"):
             await check_refused("db may be running on elsewhere")
         assert "db.qcow2" not in site.names
+        del surveys["host1"]  # A dead host holds nothing, and stops nothing.
+        assert "db was last on host1" in (await restore(site.client, repository, "db")).warnings[0]
 
         await save(site, Archive("qemu-server", "100", CONFIG))
         guest = Sighting(PROXMOX, "100", is_running=True, guest_uuid=UUID[:-1] + "3")

@@ -63,6 +63,14 @@ class Census:
             for vm in vms
         ]
 
+    def doubts(self) -> list[str]:
+        """Return a warning if the VM's last host cannot tell whether it still runs there."""
+        return [
+            f"{vm.name} was last on {vm.host}: make sure that it does not run there ({why})"
+            for vm in self.own
+            if (why := self.found.silent.get(vm.host))
+        ]
+
     def twins(self) -> list[Vm]:
         """Return the other guests with its UUID, which Proxmox VE allows under other VMIDs."""
         return [vm for vm in self.others if vm.uuid in self.uuids]

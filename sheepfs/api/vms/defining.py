@@ -114,6 +114,8 @@ async def define(
     except OSError as error:
         raise SheepError(f"{archive.name} was not defined: {error}") from error
     await unfinished.mark(client, marked, is_set=False)
+    for doubt in vms.doubts():
+        note(doubt)
     names = tuple(sorted({disk.name for disk in disks.values()}))
     return DefinedVm(archive.name, archive.uuid, names, command(_START[archive.kind], archive.name))
 

@@ -224,7 +224,7 @@ class _Run:
         await self._check_stopped(vms)
         for disk in replaced.values():
             await self._check_unused(disk)
-        self._warn(*warnings, *await self._unflushed(existing))
+        self._warn(*warnings, *vms.doubts(), *await self._unflushed(existing))
         self._warn(*await self._lacking_files(backup, archive))
         if state:
             await state_disks.prepare_folder(self._client)
