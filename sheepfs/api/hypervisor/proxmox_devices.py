@@ -25,14 +25,6 @@ from sheepfs.api.hypervisor.vm_archive import Archive, ArchiveError, SavedDisk
 from sheepfs.api.records import VdiInfo
 from sheepfs.metadata.vm_sets import proxmox_vm
 
-_DRIVE = re.compile(r"(ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+|rootfs|cdrom|vmstate")
-_VOLUME = re.compile(r"[A-Za-z][\w.-]*:[^\s:]\S*|/\S+")
-_SNIPPET_KEYS = ("hookscript", "cicustom")
-_NO_DATA = re.compile(
-    r"(net|ipconfig|serial|parallel|rng|smbios)\d+|description|nameserver|cipassword|ciuser"
-    r"|sshkeys|entrypoint|env|lxc\..*"
-)
-"""Keys whose values can look like a volume or a path, but name nothing that stores data."""
 _CLOUD_INIT = re.compile(r"[:/](vm-\d+-)?cloudinit(\.\w+)?$")
 
 
@@ -120,21 +112,12 @@ def _devices(volumes: _Volumes, config: str) -> Iterator[Device]:
     seen: set[str] = set()
     for setting in proxmox_syntax.settings(config):
         is_elsewhere = bool(setting.snapshot) or setting.is_pending
-        for volume in _volumes_in(setting):
+        for volume in setting.volumes:
             if not (is_elsewhere and volume in seen):
                 seen.add(volume)
                 yield volumes.device(setting, volume)
         if not setting.snapshot and (device := proxmox_passthrough.device(setting, volumes.files)):
             yield device
-
-
-def _volumes_in(setting: Setting) -> list[str]:
-    if _DRIVE.fullmatch(setting.key):
-        return [] if setting.volume in ("none", "cdrom") else [setting.volume or setting.value]
-    if _NO_DATA.fullmatch(setting.key) or proxmox_passthrough.KEYS.fullmatch(setting.key):
-        return []
-    # A later Proxmox VE may have more keys for volumes.
-    return [value for value in setting.options.values() if _VOLUME.fullmatch(value)]
 
 
 def _is_cd(setting: Setting) -> bool:
@@ -166,7 +149,7 @@ class _Volumes:
     def device(self, setting: Setting, volume: str) -> Device:
         """Describe a volume that a setting names."""
         name, path = _name_of(setting), self._path_of(volume)
-        if setting.key in _SNIPPET_KEYS:
+        if setting.key in proxmox_syntax.SNIPPET_KEYS:
             return Device(name, gap=f"{name}: {volume} is a script of the host", is_excluded=True)
         if setting.key == "vmstate" and setting.snapshot:
             return Device(name, gap=f"{name}: {volume} is saved memory", is_excluded=True)

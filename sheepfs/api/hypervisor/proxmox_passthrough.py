@@ -13,7 +13,7 @@ from sheepfs.api.hypervisor.image_files import ImageFiles
 from sheepfs.api.hypervisor.proxmox_syntax import Setting
 from sheepfs.api.hypervisor.sightings import Device
 
-KEYS = re.compile(
+_KEYS = re.compile(
     r"(virtiofs|hostpci|usb|dev)\d+|ivshmem|args"
     r"|lxc\.(mount\.entry|mount\.fstab|include|rootfs\.path|cgroup2?\.devices\.allow)"
 )
@@ -30,7 +30,7 @@ _PLAIN_ARGUMENTS = {"cpu", "smp", "smbios", "rtc", "vnc", "vga", "k", "name", "n
 
 def device(setting: Setting, files: ImageFiles) -> Device | None:
     """Describe what a setting passes to the guest; None if that cannot hold the guest's data."""
-    if not KEYS.fullmatch(setting.key):
+    if not _KEYS.fullmatch(setting.key):
         return None
     if setting.key == "args":
         return _arguments(setting.value, files)

@@ -10,6 +10,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+_DRIVE = re.compile(r"(ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+|rootfs|cdrom|vmstate")
+_VOLUME = re.compile(r"[A-Za-z][\w.-]*:[^\s:]\S*|/\S+")
+SNIPPET_KEYS = ("hookscript", "cicustom")
+_NO_VOLUME = re.compile(
+    r"(net|ipconfig|serial|parallel|rng|smbios|hostpci|usb|dev)\d+|description|nameserver|cipassword|ciuser"
+    r"|sshkeys|entrypoint|env|args|lxc\..*"
+)
+"""Keys whose values can look like a volume or a path, but never name a volume."""
 _PENDING = ("pending", "pve:pending")
 _BOOKKEEPING = ("special:cloudinit", "special:fleecing")
 """Sections with the last values given to cloud-init, and with the scratch files of vzdump."""
@@ -34,10 +42,16 @@ class Setting(NamedTuple):
         return dict((name, value) if sign else ("", name) for name, sign, value in parts)
 
     @property
-    def volume(self) -> str:
-        """The `storage:volume` or the path that it attaches, if it is a drive or a mount point."""
+    def volumes(self) -> list[str]:
+        """Each `storage:volume` and each path that it attaches."""
         options = self.options
-        return options.get("") or options.get("file") or options.get("volume", "")
+        if _DRIVE.fullmatch(self.key):
+            volume = options.get("") or options.get("file") or options.get("volume") or self.value
+            return [] if volume in ("none", "cdrom") else [volume]
+        if _NO_VOLUME.fullmatch(self.key):
+            return []
+        # A later Proxmox VE may have more keys for volumes.
+        return [value for value in options.values() if _VOLUME.fullmatch(value)]
 
     def flag(self, name: str) -> bool | None:
         """Return an option that is a boolean; None if it is missing or invalid."""

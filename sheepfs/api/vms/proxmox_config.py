@@ -9,11 +9,10 @@ import hashlib
 import re
 import uuid
 from collections.abc import Collection
-from itertools import takewhile
+from itertools import chain, takewhile
 
-from sheepfs.api.hypervisor.proxmox_syntax import guest_uuid
+from sheepfs.api.hypervisor.proxmox_syntax import SNIPPET_KEYS, guest_uuid, settings
 
-_DRIVE = re.compile(r"(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs):\s*(.*)")
 _TRANSIENT = re.compile(r"(lock|parent|vmstate|running[\w-]+|unused\d+):")
 _EXCLUSIVE = re.compile(
     r"(args|hookscript|ivshmem|(hostpci|virtiofs|dev|parallel)\d+|lxc\.(mount|rootfs)\S*)\s*[:=]"
@@ -37,12 +36,8 @@ def with_generation(config: str, generation: str) -> str:
 
 def volume_of(line: str) -> str:
     """Return the `storage:volume` or the path that a line attaches; else empty."""
-    drive = _DRIVE.match(line)
-    for option in drive[1].strip().split(",") if drive else ():
-        key, _, value = option.rpartition("=")
-        if key in ("", "file", "volume"):
-            return "" if value in ("none", "cdrom") else value
-    return ""
+    volumes = (each.volumes for each in settings(line) if each.key not in SNIPPET_KEYS)
+    return next(chain.from_iterable(volumes), "")
 
 
 def file_of(volume: str) -> str:
@@ -51,26 +46,38 @@ def file_of(volume: str) -> str:
     return f"images/{found[1]}" if found and not volume.startswith("/") else ""
 
 
-def renumbered(name: str, vmid: str) -> str:
-    """Return the name that a disk or a volume has in the guest `vmid`."""
-    return re.sub(
-        r"\d+/(?:(vm|base)-\d+-)?([^/]+)$",
-        lambda found: f"{vmid}/{found[1]}-{vmid}-{found[2]}" if found[1] else f"{vmid}/{found[2]}",
-        name,
-    )
+def renumbered(name: str, vmid: str, original: str = "") -> str:
+    """Return the name that a disk or a volume of the guest `original` has in the guest `vmid`."""
+    found = re.search(r"(\d+)/(?:(vm|base)-\d+-)?([^/]+)$", name)
+    if found is None:
+        return name
+    owner, kind, file = found.groups()
+    if original and owner != original:  # The guest may have a file of that name in its own folder.
+        file = f"{owner}-{file}"
+    prefix = f"{kind}-{vmid}-" if kind else ""
+    return f"{name[: found.start()]}{vmid}/{prefix}{file}"
 
 
-def make_copy(config: str, vmid: str, disks: Collection[str]) -> tuple[str, list[str]]:
+def key_of_copy(config: str, vmid: str) -> str:
+    """Return the `VmSet.vm_key` of a guest's copy: its UUID, or a made-up one if it has none."""
+    seed = f"{vmid}/{config}".encode(errors="surrogateescape").hex()
+    return guest_uuid(make_copy(config, vmid, ())[0]) or str(uuid.uuid5(uuid.NAMESPACE_URL, seed))
+
+
+def make_copy(
+    config: str, vmid: str, disks: Collection[str], original: str = ""
+) -> tuple[str, list[str]]:
     """Return the configuration of a copy that can run beside a guest, and what it leaves out.
 
     Args:
         disks: the original names of the disks that were copied.
+        original: the guest's VMID.
     """
     lines, left_out = [], []
     for line in current_lines(config):
         volume, digest = volume_of(line), hashlib.sha256(f"{vmid}/{line}".encode()).digest()
         if (file := file_of(volume)) and any(f"/{name}".endswith(f"/{file}") for name in disks):
-            lines.append(line.replace(volume, renumbered(volume, vmid), 1))
+            lines.append(line.replace(volume, renumbered(volume, vmid, original), 1))
         elif _EXCLUSIVE.match(line) or (volume and ":iso/" not in volume):
             left_out.append(f"`{line}`")
         elif re.match(r"net\d+:", line):
