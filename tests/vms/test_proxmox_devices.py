@@ -9,6 +9,7 @@ from sheepfs.api.hypervisor import proxmox_devices, proxmox_passthrough
 from sheepfs.api.hypervisor.guests import Guest
 from sheepfs.api.hypervisor.image_files import ImageFiles
 from sheepfs.api.schedules import freezing
+from sheepfs.api.vms import proxmox_config
 from vms.hosts import put
 
 OURS, GAP, EXCLUDED, EXCLUDED_OURS, NOTHING = "ours", "gap", "excluded", "excluded ours", ""
@@ -136,3 +137,10 @@ def test_a_linked_clone_has_its_whole_chain_and_what_lies_in_its_folder(host):
     ids = tuple(disk.id for disk in disks)
     devices = [(each.name, each.disks, each.written, each.gap) for each in seen.devices]
     assert devices == [("scsi0", ids[:3], ids[:1], ""), ("", ids[3:], ids[3:], "")]
+
+
+def test_a_copy_keeps_no_volume_of_the_original():
+    config = f"scsi0: vdis:100/vm-100-disk-0.raw\nscsi1: {DISK}\nnvme0: {LVM}\n"
+    copied = "images/100/vm-100-disk-0.raw", "images/101/vm-101-disk-0.raw"
+    wanted = "scsi0: vdis:200/vm-200-disk-0.raw\nscsi1: vdis:200/vm-200-101-disk-0.raw\n"
+    assert proxmox_config.make_copy(config, "200", copied, "100") == (wanted, [f"`nvme0: {LVM}`"])

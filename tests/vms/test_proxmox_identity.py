@@ -1,12 +1,25 @@
 """A guest of Proxmox VE keeps one key for life, and its successor gets another."""
 
+import pytest
+from api.scheduling import add
 from api.test_vm_discovery import disk
+from backups.two_sites import target_in_memory
 
+from e2e.soak import in_soak
+from fakes.one_node import one_node
+from sheepfs.api import vdis
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.hypervisor.image_files import ImageFiles
 from sheepfs.api.hypervisor.sightings import PROXMOX, Device, Sighting, Survey
+from sheepfs.api.hypervisor.vm_archive import Archive
+from sheepfs.api.schedules import discovery, running, state_disks
 from sheepfs.api.schedules.discovery import Finder
 from sheepfs.api.schedules.proxmox_keys import History, SavedGuest
+from sheepfs.api.vms import saved
+from sheepfs.api.vms.defining import define
+from sheepfs.api.vms.restoring import restore
 from sheepfs.metadata.vm_sets import VmSet
-from vms.hosts import UUID
+from vms.hosts import OTHER_UUID, UUID, back_up, put, save
 
 NEW = "made up"
 
@@ -60,3 +73,62 @@ def test_a_volume_belongs_to_the_guest_that_names_it_also_while_its_host_is_sile
     wanted = {"100": ([1], set()), "101": ([2, 3], set())}
     assert disks([guest("100", "u", 1, left=[2]), guest("101", "v", 2, 3)]) == wanted
     assert disks([], VmSet((2, 3), "101", "v", "a", names=((2, "images/100/2.raw"),))) == wanted
+
+
+@in_soak
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("kind", ["qemu-server", "lxc"])
+async def test_a_guest_outlives_its_successor_and_keeps_its_key(host, monkeypatch, kind, is_old):
+    name, conf = "images/100/vm-100-disk-0.raw", host.root / f"pve/{kind}/100.conf"
+
+    def disk_at(files, path):
+        return next((d for d in files.disks.values() if path == f"{host.root}/mnt/{d.name}"), None)
+
+    async def create(uuid):
+        await site.create(name, 4096, 1)
+        await site.write(name, 0, uuid.encode())
+        lines = f"scsi0: v:100/vm-100-disk-0.raw\nsmbios1: uuid={uuid}\n"
+        conf.write_text(lines if kind == "qemu-server" else "rootfs: v:100/vm-100-disk-0.raw\n")
+
+    async def destroy():
+        await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
+        conf.unlink()
+
+    async def keys():
+        return {vm.name: vm.key for vm in await discovery.find_vms(site.client)}
+
+    async def run():
+        assert not (await running.run_now(site.client, "s")).errors
+        return await keys()
+
+    monkeypatch.setattr(ImageFiles, "disk_at", disk_at)
+    put(host.root / "pve/storage.cfg", f"sheepfs: v\n\tpath {host.root}/mnt\n".encode())
+    for each in name, name.replace("100", "200"):
+        put(host.root / "mnt" / each, b"")
+    with target_in_memory() as target:
+        async with one_node() as site:
+            client, repository = site.client, target.open()
+            await add(client, patterns=["*"], backup="t", keep=Keep(last=1), verify_every_s=0)
+            await create(UUID)
+            if is_old:
+                await save(site, Archive(kind, "100", conf.read_text()))
+                await back_up(site, repository, "old", [name], vm="100", uuid="")
+            first = (await run())["100"]
+            assert (first == "100") == is_old
+            (vm,) = await saved.list_all(repository)
+
+            await destroy()
+            await create(OTHER_UUID)
+            assert (await run())["100"] == (second := (await run())["100"]) != first
+            states = [each.name for each in await vdis.list_all(client, ".vms")]
+            assert states == [state_disks.name_of(second)]
+
+            await destroy()
+            await restore(client, repository, vm.backups[-1].id)
+            await restore(client, repository, vm.backups[-1].id, name="200")
+            restored = await keys()
+            assert restored["100"] == first
+            for vmid in restored:
+                await define(client, vmid)
+            assert await keys() == await run() == await run() == restored
+            assert len(await saved.list_all(repository)) == 3

@@ -66,7 +66,7 @@ class Copy:
                 raise UsageError("Proxmox VE reserves the VMIDs below 100")
         else:
             vm_archive.check_domain_name(new)
-        self.key = str(uuid5(UUID(archive.uuid), new)) if archive and archive.uuid else new
+        self.key = _key_of_copy(archive, new) if archive else new
         self._sources = sources_in(archive, points) if archive else {}
         self.shared = self._shared(points)
         renamed = {name: self._renamed(name) for name in self._points if name not in self.shared}
@@ -89,7 +89,7 @@ class Copy:
 
     def _renamed(self, disk: str) -> str:
         if self.is_proxmox:
-            return proxmox_config.renumbered(disk, self.name)
+            return proxmox_config.renumbered(disk, self.name, self._old)
         word = rf"(?<![^/]){re.escape(self._old)}"
         folder, file = posixpath.split(disk)
         new_folder = re.sub(rf"{word}(?![^/])", lambda _: self.name, folder)
@@ -189,8 +189,12 @@ class Copy:
         assert old is not None
         if self.is_proxmox:
             copied = self._points.keys() - self.shared
-            config, left_out = proxmox_config.make_copy(old.definition, self.name, copied)
-            return replace(old, name=self.name, definition=config), left_out
+            config, left_out = proxmox_config.make_copy(
+                old.definition, self.name, copied, self._old
+            )
+            disks = {name: SavedDisk(vdi, name) for name, vdi in ids.items()}
+            new = replace(old, name=self.name, definition=config, disks=disks, cluster=cluster)
+            return new, left_out
         # `vm define` replaces these paths with those in its host's mount.
         paths = {name: f"/mnt/vdis/{name}" for name in ids}
         sources = {source: paths[self.names[name]] for source, name in self._sources.items()}
@@ -204,6 +208,12 @@ class Copy:
         }
         xml = domain_xml.as_text(domain)
         return Archive(LIBVIRT, self.name, xml, old.files, disks, cluster, media), left_out
+
+
+def _key_of_copy(original: Archive, name: str) -> str:
+    if original.kind == LIBVIRT:
+        return str(uuid5(UUID(original.uuid), name))
+    return proxmox_config.key_of_copy(original.definition, name)
 
 
 def _is_proxmox_cd(name: str) -> bool:

@@ -173,7 +173,9 @@ async def _find_disks(
     """
     disks = {disk.name: disk for disk in await vdis.list_all(client)}
     if archive.kind != LIBVIRT:
-        return {name: disk for name, disk in disks.items() if proxmox_vm(name) == archive.name}, []
+        names = {saved.name for saved in archive.disks.values()}
+        names.update(name for name in disks if proxmox_vm(name) == archive.name)
+        return {name: disk for name, disk in disks.items() if name in names}, []
     taken: dict[int, list[ImageInfo]] = defaultdict(list)
     for each in await snapshots.list_all(client):
         taken[each.vdi_id].append(image_info(each))
