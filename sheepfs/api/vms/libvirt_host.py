@@ -49,6 +49,7 @@ async def define(
     _check_identity(archive, own, others)
     await _check_stopped(archive)
     await _point_at_disks(domain, paths)
+    domain_xml.move_files(domain, {source: str(path) for source, path in paths.items()})
     for generation in domain.iterfind("genid"):
         generation.text = None  # A new id tells the guest that it has gone back in time.
     capabilities = ElementTree.fromstring(await _virsh("capabilities"))

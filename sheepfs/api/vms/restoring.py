@@ -374,6 +374,9 @@ class _Run:
         wanted = {copy.names[point.name]: point for point in self._points}
         headers = await copy.headers(partial(comparing.first_bytes, self._repository))
         existing = await self._existing(wanted)
+        # A CD image or a template is restored only if it is missing.
+        for name in copy.shared.intersection(existing):
+            del existing[name], wanted[name]
         taken = await self._changed(existing, wanted, headers)
         if taken := taken or await self._namesakes(copy, is_resumed=bool(existing)):
             raise VdiExistsError(f"{copy.name} is taken by {some_of(taken)}: choose another name")
