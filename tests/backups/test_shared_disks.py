@@ -76,7 +76,8 @@ class Shop:
                 seen.add(Device(f"vd{letter}", chain, chain[:1]))
             seen.add(Device("vdz", gap=OUTSIDE))
             xml = f"<domain><name>{vm}</name><uuid>{seen.uuid}</uuid></domain>"
-            found.packers[seen.uuid] = lambda _, archive=Archive(LIBVIRT, vm, xml): archive.encode()
+            archive = Archive(LIBVIRT, vm, xml).encode()
+            found.packers[seen.uuid] = lambda _, archive=archive: archive
             found.vms.append(seen)
         return found
 
@@ -164,3 +165,9 @@ async def test_each_vm_keeps_whole_backups_whatever_it_shares(seed, monkeypatch)
             infos = await listing.list_all(site.client)
             assert {(vm.name, vm.uncovered) for vm in infos} == {(v, (OUTSIDE,)) for v in shop.vms}
             assert all(vm.last_backup > time.time() - DAY / 2 for vm in infos)
+            await add(standby.client, "dr", every_s=DAY, standby="nas", patterns=["*.raw"])
+            assert not (await manage.promote(standby.client, "dr")).behind
+            here, there = await disks_of(site), await disks_of(standby)
+            assert {name: there.get(name) for name in shop.files()} == {
+                name: here[name] for name in shop.files()
+            }
