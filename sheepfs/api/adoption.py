@@ -200,7 +200,8 @@ async def _clone_for(cluster: Cluster, disk: VdiRecord, snapshot: SnapshotRecord
         clone, _ = await cluster.catalog.vdis.get(name)
         if clone.parent == snapshot.id:
             return clone
-    return (await snapshots.clone(Client.over(cluster), snapshot.id, name)).record
+    made = await snapshots.clone(Client.over(cluster), snapshot.id, name, checks_image=False)
+    return made.record
 
 
 async def _is_map_lost(cluster: Cluster, disk: VdiRecord) -> bool:

@@ -39,7 +39,7 @@ from sheepfs.api.vdi_file import VdiFile
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.units import parse_new_size, parse_rate
+from sheepfs.units import is_relative, parse_new_size, parse_rate
 
 if TYPE_CHECKING:
     from sheepfs.api.backups import restoring, sending
@@ -432,11 +432,12 @@ class Vdi(VdiInfo):
     def resize(self, size: Size, *, shrink: bool = False) -> Vdi:
         """Grow it, also while it is in use; `+10G` adds to its present size."""
         wanted = parse_new_size(size, self.refresh().size) if isinstance(size, str) else size
-        return self._changed(vdis.resize, as_bytes(wanted), shrink=shrink)
+        is_change = isinstance(size, str) and is_relative(size)
+        return self._changed(vdis.resize, as_bytes(wanted), shrink=shrink, is_relative=is_change)
 
     def rename(self, name: str) -> Vdi:
         """Rename it; missing folders are made."""
-        return self._changed(vdis.rename, name)
+        return self._changed(vdis.rename, name, checks_image=True)
 
     def set_attributes(self, changes: Mapping[str, str | None]) -> Vdi:
         """Set attributes, all or none; None removes one."""

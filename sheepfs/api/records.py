@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Self
 
+from sheepfs.core.image_header import ImageHeader
 from sheepfs.core.names import user_attributes
 from sheepfs.core.pools import ANY
 from sheepfs.core.records import OpenerRecord, SnapshotRecord, TrashRecord, VdiRecord
@@ -136,6 +137,8 @@ class VdiDetails:
     """None if the storage daemons cannot tell."""
     cold: VdiCold | None = None
     """None if the cluster has no cold pool."""
+    image: ImageHeader | None = None
+    """The header of the qcow2 or other image that it holds; None for a raw disk."""
 
 
 @dataclass(frozen=True, slots=True)

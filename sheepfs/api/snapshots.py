@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from sheepfs.api import audit, disk_classes, disks, vdis
+from sheepfs.api import audit, disk_classes, disks, image_disks, vdis
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
@@ -322,6 +322,7 @@ async def clone(
     exist_ok: bool = False,
     device_class: str | None = None,
     birth: Birth = AS_USUAL,
+    checks_image: bool = True,
 ) -> VdiInfo:
     """Clone a disk or a snapshot. One transaction makes it, with size, mode and attributes.
 
@@ -332,10 +333,11 @@ async def clone(
         exist_ok: return a disk of that name that is a clone of this source, and as requested.
         device_class: None: that of the source. For another, `vdis.set_class` copies all data.
         birth: see `vdis.create`.
+        checks_image: False for a temporary clone, which no VM opens.
 
     Raises:
         VdiExistsError: the name is taken; ConflictError if despite `exist_ok`.
-        UsageError: a bad argument.
+        UsageError: a bad argument, or the clone of a qcow2 or another image would not work.
     """
     vdis.check_text(name=name)
     check_vdi_name(name)
@@ -346,6 +348,8 @@ async def clone(
     chosen = None if device_class is None else disk_classes.parse_class(device_class)
 
     async def make() -> VdiInfo:
+        if checks_image:
+            await image_disks.check_clone(client, origin, name, size)
         if size is not None and size < origin.size:
             raise UsageError(f"a clone of {origin.name} has at least its {origin.size} bytes")
         if chosen is not None:
@@ -396,6 +400,7 @@ async def rollback_with_undo(client: Client, vdi: Ref, snapshot: Ref, keep_s: fl
             await audit.record(client, change)
             after = await vdis.get(client, found.id)
             _note_fewer_copies(found, after)
+            await image_disks.note_partial_rollback(client, after)
             return RolledBack(after, kept or None)
     if isinstance(snapshot, str):
         raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")

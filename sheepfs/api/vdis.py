@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
-from sheepfs.api import audit, disk_classes, disks
+from sheepfs.api import audit, disk_classes, disks, image_disks
 from sheepfs.api.analysis.moves import cancel_command, describe_move
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
@@ -40,6 +40,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE, pool_of_layer
+from sheepfs.core.image_header import ImageHeader
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
 from sheepfs.core.pools import changed_pool, copies_in, make_pool
 from sheepfs.core.records import LockRecord, VdiRecord
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
 Ref: TypeAlias = str | int
 """An exact name, or an id."""
 _LAST_LOOK_S = 2.0
+_HEADER_S = 5.0
 
 
 async def get(client: Client, vdi: Ref) -> VdiInfo:
@@ -161,7 +163,16 @@ async def details(client: Client, vdi: Ref) -> VdiDetails:
         await catalog.claims.holder(found.record),
         space,
         cold,
+        await _image_header(client, found) if space else None,
     )
+
+
+async def _image_header(client: Client, vdi: VdiInfo) -> ImageHeader | None:
+    """Return None also if the storage daemons do not answer: the other details need only etcd."""
+    with trio.move_on_after(_HEADER_S), suppress(SheepError):
+        image = await image_disks.inspect(client, vdi)
+        return image.header if image else None
+    return None
 
 
 async def _space_and_cold(
@@ -232,6 +243,9 @@ async def create(
     check_whole(size=size, copies=copies)
     check_vdi_size(size)
     copies = await _copies_or_default(client, copies)
+    # Only a warning: a program may go on to fill the disk with an image's bytes.
+    if birth == AS_USUAL and (why := await image_disks.why_not_empty(client, name, size)):
+        note(f"warning: {why}")
     birth = born_with(birth, mode, attributes)
     policy, chosen = None, await disk_classes.class_for(client, name, device_class)
     if cold is not None:
@@ -301,15 +315,21 @@ async def resize(
     *,
     shrink: bool = False,
     otherwise: str = "pass shrink=True if you mean that",
+    is_relative: bool = False,
 ) -> VdiInfo:
     """Grow a disk, also one in use; with `shrink`, cut off what lies beyond `size`.
 
     Args:
         otherwise: ends the message that refuses a smaller size (UsageError).
+        is_relative: the user gave a change such as `+10G`, from which `size` was computed.
+
+    Raises:
+        UsageError: it holds a qcow2 or another image; the message has the command for that.
     """
     check_whole(size=size)
     check_vdi_size(size)
     found = await get(client, vdi)
+    await image_disks.check_resize(client, found, size, shrink=shrink, is_relative=is_relative)
     if not shrink:
         disks.check_grows(found.name, found.record, size, otherwise)
     async with client.connect() as cluster:
@@ -325,6 +345,7 @@ async def grow(client: Client, vdi: int, size: int) -> VdiInfo:
     Unlike `resize`, it accepts a disk that is larger: another request may have overtaken it.
     """
     found = await get(client, vdi)
+    await image_disks.check_resize(client, found, size, shrink=False, is_relative=False)
     async with client.connect() as cluster:
         await cluster.grow(vdi, size)
     await audit.record_resize(client, found.name, vdi, found.size, max(size, found.size))
@@ -348,10 +369,17 @@ async def limit(
     return await get(client, found.id)
 
 
-async def rename(client: Client, vdi: Ref, new: str) -> VdiInfo:
-    """Rename a disk, also one in use; missing folders are made. Raises VdiExistsError."""
+async def rename(client: Client, vdi: Ref, new: str, *, checks_image: bool = False) -> VdiInfo:
+    """Rename a disk, also one in use; missing folders are made. Raises VdiExistsError.
+
+    Args:
+        checks_image: refuse a name that would break a qcow2 or another image (UsageError).
+    """
     check_text(name=new)
     found = await get(client, vdi)
+    if checks_image:
+        check_vdi_name(new)
+        await image_disks.check_rename(client, found, new)
     await disks.rename_vdi(client.catalog, found.name, new, found.id)
     client.on_change()
     return await get(client, found.id)
@@ -360,6 +388,8 @@ async def rename(client: Client, vdi: Ref, new: str) -> VdiInfo:
 async def rename_folder(client: Client, old: str, new: str) -> None:
     """Rename a folder with its contents; missing folders are made. Raises VdiExistsError."""
     check_vdi_name(new)
+    with suppress(VdiNotFoundError):  # The rename itself says that better.
+        await image_disks.check_folder_rename(client, await list_all(client, old), old, new)
     await client.catalog.entries.make_way(new, os.getuid(), os.getgid())
     await client.catalog.entries.rename(old, new)
     client.on_change()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import trio
 
 from console.schedule_form import schedule_in
-from sheepfs.api import mutes, nodes, snapshots, trash, vdis
+from sheepfs.api import image_disks, mutes, nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.backups import restoring, sending, targets
 from sheepfs.api.backups.store import DeniedError
@@ -44,7 +44,14 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.feedback import SHOW_PROGRESS, Moved
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import first_error
-from sheepfs.units import format_size, parse_count, parse_duration, parse_new_size, parse_size
+from sheepfs.units import (
+    format_size,
+    is_relative,
+    parse_count,
+    parse_duration,
+    parse_new_size,
+    parse_size,
+)
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
@@ -172,6 +179,13 @@ def name_in(form: Form) -> str:
     return name
 
 
+async def _name_for(desk: Desk, source: int, form: Form) -> str:
+    """Like `name_in`, for a clone or a renamed disk: an image's name does not end in `.raw`."""
+    name_in(form)
+    found = await snapshots.get_either(desk.client, source)
+    return await image_disks.name_for(desk.client, found, form["name"].strip())
+
+
 async def create(desk: Desk, form: Form) -> Done:
     """Create an empty disk."""
     name, size = name_in(form), parse_size(form.get("size", ""), least=LEAST_SIZE)
@@ -193,17 +207,18 @@ async def bring_back(desk: Desk, form: Form) -> Done:
 
 async def grow(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Make a disk larger."""
-    size = parse_new_size(form.get("size", ""), disk.record.size)
+    text, otherwise = form.get("size", ""), "the console cannot shrink a disk"
+    size = parse_new_size(text, disk.record.size)
     await vdis.resize(
-        desk.client, disk.record.id, size, otherwise="the console cannot shrink a disk"
+        desk.client, disk.record.id, size, otherwise=otherwise, is_relative=is_relative(text)
     )
     return Done(f"resized {disk.name} to {format_size(size)}", disk.record.id)
 
 
 async def rename(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Give a disk another name, or put it into another folder."""
-    new = name_in(form)
-    await vdis.rename(desk.client, disk.record.id, new)
+    new = await _name_for(desk, disk.record.id, form)
+    await vdis.rename(desk.client, disk.record.id, new, checks_image=True)
     await vdis.note_similar_name(desk.client, new)
     return Done(f"renamed {disk.name} to {new}", disk.record.id)
 
@@ -217,9 +232,10 @@ async def snapshot(desk: Desk, disk: NamedDisk, form: Form) -> Done:
 
 async def copy(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Clone a disk or one of its snapshots."""
-    new, source, origin = name_in(form), number_in(form, "source"), disk.name
+    source, origin = number_in(form, "source"), disk.name
     if source != disk.record.id:
         origin = (await _snapshot_in(desk, disk, form)).file
+    new = await _name_for(desk, source, form)
     made = await snapshots.clone(desk.client, source, new)
     await vdis.note_similar_name(desk.client, new)
     return Done(f"cloned {origin} as {new}", made.id)

@@ -19,7 +19,9 @@ from console.jobs import Jobs
 from console.logins import Login
 from console.uploads import Uploads
 from sheepfs.api.transfer.access import Access, Readable
-from sheepfs.api.transfer.images import held, send_image
+from sheepfs.api.transfer.files import STREAM
+from sheepfs.api.transfer.image_copies import check_export
+from sheepfs.api.transfer.images import send_image, unchanging
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.wire import Buffer
@@ -73,7 +75,7 @@ class Transfers:
 
 
 class Download(Response):
-    """A disk as a raw image."""
+    """A disk's file, byte for byte."""
 
     def __init__(self, desk: Desk, user: str, name: str, tag: str) -> None:
         super().__init__()
@@ -112,10 +114,8 @@ class Download(Response):
     @asynccontextmanager
     async def _image(self, access: Access) -> AsyncIterator[Readable]:
         found = await access.find(self._name, self._tag)
-        if self._tag:
-            yield await access.image(found)
-            return
-        async with held(access, found) as image:
+        async with unchanging(access, found) as image:
+            await check_export(access, found, image, STREAM, "")
             yield image
 
     def _head(self, size: int) -> dict[str, Any]:

@@ -266,7 +266,8 @@ class Access:
 
     async def clone(self, source: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
-        await snapshots.clone(self._client, source.snapshot or source.vdi, name, birth=birth)
+        origin = source.snapshot or source.vdi
+        await snapshots.clone(self._client, origin, name, birth=birth, checks_image=False)
 
     async def create_relative(self, found: ImageInfo, name: str, birth: Birth = AS_USUAL) -> None:
         """Make an empty VDI in another's family, without reading that. Raises VdiExistsError."""
@@ -308,7 +309,7 @@ class Access:
 
     async def rename(self, old: str, new: str) -> None:
         """Rename. Raises VdiExistsError."""
-        renamed = await vdis.rename(self._client, old, new)
+        renamed = await vdis.rename(self._client, old, new, checks_image=False)
 
         def unmarked(record: VdiRecord) -> VdiRecord:
             kept = {key: text for key, text in record.attributes.items() if key != TEMPORARY}
@@ -399,17 +400,20 @@ def image_info(info: VdiInfo | SnapshotInfo) -> ImageInfo:
     )  # fmt: skip
 
 
-async def check_new(access: Access, name: str, *, frees_name: bool = False) -> str:
+async def check_new(
+    access: Access, name: str, *, frees_name: bool = False, is_full: bool = False
+) -> str:
     """Return the full name for a VDI to be made.
 
     Args:
         frees_name: the caller will call `free_name`.
+        is_full: the name needs no `.raw`.
 
     Raises:
         VdiExistsError: the name is taken.
         UsageError: the name is invalid.
     """
-    name = name if access.exact_names else full_name(name)
+    name = name if access.exact_names or is_full else full_name(name)
     check_vdi_name(name)
     with suppress(VdiNotFoundError):
         found = await access.find(name)

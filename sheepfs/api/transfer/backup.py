@@ -18,6 +18,7 @@ from functools import partial
 import trio
 
 from sheepfs.api import doubts
+from sheepfs.api.image_disks import name_like
 from sheepfs.api.text import command, printable
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import (
@@ -421,7 +422,8 @@ async def _restore_full(
     access: Access, stream: _Verified, name: str, copies: int | None, device_class: str | None
 ) -> Restored:
     header = stream.header
-    name = await check_new(access, name)
+    name = name if access.exact_names else name_like(header.name, name)
+    name = await check_new(access, name, is_full=True)
     copies = header.copies if copies is None else copies
     async with incoming(access, name, header.size, copies, device_class) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):

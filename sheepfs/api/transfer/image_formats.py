@@ -14,20 +14,21 @@ from dataclasses import dataclass
 from sheepfs.api.text import printable, some_of
 from sheepfs.api.transfer.backup_stream import MAGIC as BACKUP_MAGIC
 from sheepfs.core.errors import ErrorCode, SheepError, UsageError
+from sheepfs.core.image_header import DESCRIPTOR as DESCRIPTOR
+from sheepfs.core.image_header import FORMAT_SIGNATURES, FORMAT_SUFFIXES
+from sheepfs.core.image_header import FORMATS as FORMATS
+from sheepfs.core.image_header import HEAD as HEAD
+from sheepfs.core.image_header import suffix_of as suffix_of
 
 SECTOR = 512
-HEAD = 64 << 10
-"""Bytes at the start of a file that decide what it is."""
-FORMATS = ("raw", "qcow2", "vmdk", "vdi", "vhdx", "vhd", "qcow", "qed", "parallels")
 COMPRESSORS = ("gzip", "xz", "bzip2", "zstd", "lz4")
 ARCHIVES = ("tar", "zip")
-DESCRIPTOR = "vmdk descriptor"
 AS_RAW = "--format raw takes its bytes as they are"
 
 _SUFFIXES = {
-    **{name: name for name in (*FORMATS, *COMPRESSORS, *ARCHIVES)},
-    **{"vpc": "vhd", "hds": "parallels", "qcow2c": "qcow2", "ova": "tar"},
-    **{"gz": "gzip", "bz2": "bzip2", "zst": "zstd"},
+    **FORMAT_SUFFIXES,
+    **{name: name for name in (*COMPRESSORS, *ARCHIVES)},
+    **{"ova": "tar", "gz": "gzip", "bz2": "bzip2", "zst": "zstd"},
 }
 _TAR_SUFFIXES = {"tgz": "gzip", "txz": "xz", "tbz": "bzip2", "tbz2": "bzip2", "tzst": "zstd"}
 _UNSUPPORTED_SUFFIXES = (
@@ -35,16 +36,7 @@ _UNSUPPORTED_SUFFIXES = (
     *("dmg", "ovf", "xva", "vma", "wim"),
 )
 _SIGNATURES = {
-    rb"QFI\xfb\0\0\0\x01": "qcow",
-    rb"QFI\xfb": "qcow2",
-    rb"QED\0": "qed",
-    rb"KDMV": "vmdk",
-    rb"(\xef\xbb\xbf)?\s*# ?Disk Descriptor ?File": DESCRIPTOR,
-    rb"(#[^\n\0]*\n|\s)*version=\d\r?\n[^\0]*createType": DESCRIPTOR,
-    rb".{64}\x7f\x10\xda\xbe": "vdi",
-    rb"conectix": "vhd",
-    rb"vhdxfile": "vhdx",
-    rb"WithoutFreeSpace|WithouFreSpacExt": "parallels",
+    **FORMAT_SIGNATURES,
     rb"\x1f\x8b\x08": "gzip",
     rb"\xfd7zXZ\0": "xz",
     rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": "bzip2",
@@ -124,11 +116,6 @@ def needs_hypervisor() -> UsageError:
         "a differencing disk, which takes data from another file: merge or export it in the"
         " hypervisor that made it, not with qemu-img, which cannot read its parent"
     )
-
-
-def suffix_of(name: str) -> str:
-    """Return what follows the last dot of a file name, in lower case."""
-    return posixpath.splitext(name)[1][1:].lower()
 
 
 def kind_by_name(name: str) -> str:

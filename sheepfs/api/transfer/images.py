@@ -10,6 +10,7 @@ from functools import partial
 
 import trio
 
+from sheepfs.api.transfer import image_copies
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     Access,
@@ -227,6 +228,7 @@ async def _import(
     async with aclosing(reader.pieces()) as pieces:
         # Most wrong files are refused here, before the cluster is changed.
         first = await anext(pieces)
+        await image_copies.check_import(access, name, first)
 
         async def all_pieces() -> AsyncGenerator[Piece]:
             yield first
@@ -288,7 +290,8 @@ async def export_image(
     """Write a snapshot, or a VDI that nobody uses, to a file or to standard output (`-`, raw).
 
     The file appears under its name when it is complete and durable. Its suffixes choose the format
-    and the compressor: `vm1.qcow2`, `vm1.img.zst`, `vm1.vmdk.gz`.
+    and the compressor: `vm1.qcow2`, `vm1.img.zst`, `vm1.vmdk.gz`. A disk that holds an image
+    itself is never converted: its file is copied as it is, or the export is refused.
 
     Args:
         image_format: one of `FORMATS`, in place of the one that the name says.
@@ -297,24 +300,34 @@ async def export_image(
         HeldElsewhereError: the VDI is in use; a snapshot of it can be exported.
         VdiNotFoundError, UsageError, SheepError: no file was made.
     """
-    image_format = _export_format(file, check_format(image_format))
+    wanted = _export_format(file, check_format(image_format))
     if file == STREAM:
-        if image_format != "raw":
-            raise UsageError(f"{image_format} cannot be written to a pipe: give a file")
         check_stdout()
     else:
         check_target(file, force)
-        if image_format != "raw":
-            require("qemu-nbd")
     found = await access.resolve(source)
+    async with unchanging(access, found) as image:
+        if kept := await image_copies.check_export(access, found, image, file, wanted):
+            return replace(await _export(image, found, file, "raw"), format=kept)
+        if wanted not in ("", "raw"):
+            if file == STREAM:
+                raise UsageError(f"{wanted} cannot be written to a pipe: give a file")
+            require("qemu-nbd")
+        return await _export(image, found, file, wanted or "raw")
+
+
+@asynccontextmanager
+async def unchanging(access: Access, found: ImageInfo) -> AsyncIterator[Readable]:
+    """Open a snapshot, or a VDI as `held` does."""
     if found.tag:
-        image = await access.image(found)
-        return await _export(image, found, file, image_format)
+        yield await access.image(found)
+        return
     async with held(access, found) as volume:
-        return await _export(volume, found, file, image_format)
+        yield volume
 
 
 def _export_format(file: str, chosen: str | None) -> str:
+    """Return the format that the user asks for; empty if neither a name nor an option says one."""
     inner = decompressed_name(file)
     named = kind_by_name(inner)
     if chosen is None and named not in ("", *FORMATS):
@@ -324,7 +337,7 @@ def _export_format(file: str, chosen: str | None) -> str:
         )
     if chosen and named not in ("", chosen):
         note(f"{shown(file, 255)} is written as {chosen}, although its name says {named}")
-    return chosen or named or "raw"
+    return chosen or named
 
 
 @asynccontextmanager

@@ -205,7 +205,7 @@ AREA = Area(
         class_option(),
         flag("--update", "bring an existing disk up to date, unless it has changes of its own"),
         flag("--overwrite", "like --update, but keep such changes in a snapshot and go on"),
-        Argument("--file", metavar="FILE", completer=files, help="write a raw file, not a disk"),
+        Argument("--file", metavar="FILE", completer=files, help="write a file, not a disk"),
         flag("--force", "replace that file"),
         flag("--skip-damaged", "go on past damage, name its ranges, and exit with 1 if any"),
     ),

@@ -148,7 +148,8 @@ AREA = Area(
           sheepctl vdi resize vm1 10G --shrink
 
         The disk may be in use, on any host. A running VM sees the new size after
-        `virsh blockresize`, or QEMU's own block_resize.
+        `virsh blockresize`, or QEMU's own block_resize. A qcow2 disk is refused:
+        the message gives the qemu-img command that resizes it.
         """,
         vdi(),
         Argument("size", metavar="SIZE", help="the new size, like 40G, or a change, like +10G"),

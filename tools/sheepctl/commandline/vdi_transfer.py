@@ -73,7 +73,8 @@ COMMANDS = (
 
         The name decides the format and the compressor (.gz, .xz, .bz2, .zst,
         .lz4); standard output gets raw. Holes stay holes. A disk in use is
-        refused: export a snapshot of it.
+        refused: export a snapshot of it. A qcow2 disk is not converted: its file
+        is copied as it is, or the message gives the qemu-img command.
         """,
         vdi_or_snapshot(),
         NEW_FILE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Iterable
 
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import image_disks, snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.names import check_snapshot_names, find_either, find_id
 from sheepfs.api.records import SnapshotInfo, VdiInfo
@@ -25,6 +25,15 @@ def literal(arguments: Namespace, text: str) -> Ref | None:
 def new_name(arguments: Namespace, text: str) -> str:
     """Return the name for a new VDI."""
     return text if getattr(arguments, "exact", False) else full_name(text)
+
+
+async def name_for(
+    client: Client, arguments: Namespace, source: VdiInfo | SnapshotInfo, text: str
+) -> str:
+    """Return the name for a clone or a renamed VDI: an image's name does not end in `.raw`."""
+    if getattr(arguments, "exact", False):
+        return text
+    return await image_disks.name_for(client, source, text)
 
 
 async def find_vdi(client: Client, arguments: Namespace, text: str) -> VdiInfo:

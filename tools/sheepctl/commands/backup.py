@@ -23,6 +23,7 @@ from sheepfs.api.backups import (
     last_points,
     points,
     pruning,
+    restored_images,
     restoring,
     sending,
     sides,
@@ -36,7 +37,6 @@ from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.backups.target_clock import ClockError
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.names import mount_name
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import manual, offsite
 from sheepfs.api.text import command, moment, printable
@@ -272,10 +272,13 @@ async def _restore(
 ) -> restoring.Restored:
     skip = getattr(arguments, "skip_damaged", False)
     if client is None:
+        await restored_images.check_file(repository, point, arguments.file, arguments.force)
         return await restoring.to_file(
             repository, point, arguments.file, arguments.force, skip_damaged=skip
         )
-    name = mount_name(arguments.name) if arguments.name else point.name
+    name = point.name
+    if arguments.name:
+        name = await restored_images.name_for(client, repository, point, arguments.name)
     if arguments.update or arguments.overwrite:
         return await restoring.update(
             client, repository, point, name, overwrite=arguments.overwrite

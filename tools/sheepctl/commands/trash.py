@@ -8,6 +8,7 @@ from sheepctl.output import answer, print_list, size_or_dash
 from sheepfs.api import trash, vdis
 from sheepfs.api.client import open_client
 from sheepfs.api.disks import trash_facts
+from sheepfs.api.image_disks import name_like
 from sheepfs.api.names import mount_name
 from sheepfs.api.text import moment
 from sheepfs.core.errors import UsageError
@@ -32,10 +33,10 @@ async def trash_list(arguments: Namespace) -> int:
 
 async def trash_restore(arguments: Namespace) -> int:
     name = arguments.name
-    if name is not None and not arguments.exact:
-        name = mount_name(name)
     async with open_client(arguments) as client:
         item = await trash.resolve(client, arguments.id)
+        if name is not None and not arguments.exact:
+            name = mount_name(name) if "@" in name else name_like(item.name, name)
         if name is None and (undone := await trash.undo_rollback(client, item)):
             return answer(
                 arguments,

@@ -17,12 +17,13 @@ from sheepctl.commands.addressing import (
     find_vdi,
     given_attributes,
     literal,
+    name_for,
     new_name,
     wanted_attributes,
 )
 from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
-from sheepfs.api import disk_classes, snapshots, vdis
+from sheepfs.api import disk_classes, image_disks, snapshots, vdis
 from sheepfs.api.analysis.moves import describe_move
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.disks import (
@@ -57,6 +58,8 @@ async def vdi_create(arguments: Namespace) -> int:
     check_copies(arguments.copies)
     attributes = given_attributes(arguments)
     async with open_client(arguments) as client:
+        if why := await image_disks.why_not_empty(client, name, size):
+            raise UsageError(why)
         made = await vdis.create(
             client, name, size, copies=given_copies(arguments.copies), mode=arguments.mode,
             attributes=attributes, exist_ok=arguments.exist_ok, cold=arguments.cold,
@@ -114,6 +117,7 @@ async def vdi_info(arguments: Namespace) -> int:
                 "exclusive": space.exclusive if space else None,
                 "shared": space.shared if space else None,
                 **({"cold": asdict(found.cold)} if found.cold else {}),
+                **({"image": asdict(found.image)} if found.image else {}),
             }
         )
         return 0
@@ -122,6 +126,7 @@ async def vdi_info(arguments: Namespace) -> int:
             ("name", vdi.name),
             ("id", f"{vdi.id}, {client.session.ids.volume(vdi.id)}"),
             ("size", f"{format_size(vdi.size)} ({vdi.size} bytes)"),
+            *([("image", image_disks.describe(found.image))] if found.image else []),
             *_space_facts(record, space, found.cold),
             ("copies", vdi.copies),
             ("class", _say_class(_facts(vdi))),
@@ -186,7 +191,10 @@ async def vdi_resize(arguments: Namespace) -> int:
         vdi = await find_vdi(client, arguments, arguments.name)
         size = parse_new_size(arguments.size, vdi.size) if size is None else size
         otherwise = "add --shrink if you mean that"
-        await vdis.resize(client, vdi.id, size, shrink=arguments.shrink, otherwise=otherwise)
+        await vdis.resize(
+            client, vdi.id, size, shrink=arguments.shrink, otherwise=otherwise,
+            is_relative=is_relative(arguments.size),
+        )  # fmt: skip
     facts = {"name": vdi.name, "size": size}
     return answer(arguments, facts, f"{vdi.name} has {format_size(size)} now")
 
@@ -212,9 +220,9 @@ async def vdi_rename(arguments: Namespace) -> int:
             await vdis.rename_folder(client, old, new)
         else:
             vdi = await find_vdi(client, arguments, arguments.name)
-            old, new = vdi.name, new_name(arguments, arguments.new)
+            old, new = vdi.name, await name_for(client, arguments, vdi, arguments.new)
             new += old.rpartition("/")[2] if new.endswith("/") else ""
-            await vdis.rename(client, vdi.id, new)
+            await vdis.rename(client, vdi.id, new, checks_image=True)
             await vdis.note_similar_name(client, new)
     return answer(arguments, {"name": new, "old_name": old}, f"{old} is {new} now")
 
@@ -411,6 +419,7 @@ async def vdi_clone(arguments: Namespace) -> int:
     size = None if arguments.size is None else vdi_size(arguments.size)
     async with open_client(arguments) as opened, opened.connected() as client:
         source = await find_any(client, arguments, arguments.source)
+        new = await name_for(client, arguments, source, arguments.new)
         start = time.monotonic()
         made = await snapshots.clone(
             client, source.id, new, size=size, mode=arguments.mode, attributes=attributes,

@@ -1,0 +1,54 @@
+"""The rules of image_disks.py for a restore to a file, or under another name."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import trio
+
+from sheepfs.api import image_disks
+from sheepfs.api.backups.fetch_cache import FetchCache
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.random_access import PointReader
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.api.client import Client
+from sheepfs.api.names import mount_name
+from sheepfs.api.transfer.files import check_target
+from sheepfs.api.transfer.image_copies import check_restored_file
+from sheepfs.core.image_header import HEAD, format_by_name
+from sheepfs.tasks import plain_errors
+
+_CACHE_BYTES = 16 << 20
+_FETCH_S = 300.0
+
+
+async def check_file(repository: Repository, point: Point, file: str, force: bool) -> None:
+    """Refuse a file whose name promises another format than the point has (UsageError)."""
+    if image_disks.may_be_image(point.name) or format_by_name(file) not in ("", "raw"):
+        check_target(file, force)  # First: the advised command would replace the file.
+        check_restored_file(point.name, await _head(repository, point), file)
+
+
+async def name_for(client: Client, repository: Repository, point: Point, typed: str) -> str:
+    """Complete the typed name of a restored disk. Only a raw disk gets `.raw`."""
+    usual = mount_name(typed)
+    # An update goes on with the disk that an earlier restore has made.
+    if not image_disks.may_be_image(point.name) or await image_disks.is_taken(client, usual):
+        return usual
+    if not (image := image_disks.image_in(point.name, await _head(repository, point))):
+        return usual
+    name = image.completed(typed)
+    image.note_misnamed(name)
+    return name
+
+
+async def _head(repository: Repository, point: Point) -> bytes:
+    """Return a point's first bytes; none if they are damaged, which the restore will report."""
+    head = b""
+    with suppress(DamagedError), plain_errors():
+        async with trio.open_nursery() as nursery:
+            cache = FetchCache(nursery, _CACHE_BYTES, _FETCH_S)
+            head = bytes(await PointReader(repository, cache, point).read(0, HEAD))
+            nursery.cancel_scope.cancel()
+    return head
