@@ -159,6 +159,7 @@ want_test_tools() {
     want libvirt-daemon has_package libvirt-daemon
     want libvirt-daemon-driver-qemu has_package libvirt-daemon-driver-qemu
     want libvirt-clients has_package libvirt-clients
+    want virtinst has_command virt-clone
     want shellcheck has_command shellcheck
     want groff-base has_command groff
     want rsync has_command rsync

@@ -46,6 +46,7 @@ def sheepctl(
     network: Path | None,
     environment: Mapping[str, str] | None = None,
     started: Callable[[BaseProcess], object] = lambda _process: None,
+    namespaces: Sequence[Path] = (),
 ) -> subprocess.CompletedProcess[str]:
     """Run a command.
 
@@ -53,10 +54,12 @@ def sheepctl(
         network: the network namespace that it runs in, if not this one.
         environment: all of its variables, if not those of the tests.
         started: gets its process, for a test that kills it.
+        namespaces: further ones that it runs in, such as a host's mounts.
     """
+    entered = [network, *namespaces] if network else namespaces
     with tempfile.TemporaryDirectory() as directory:
         files = [Path(directory) / name for name in ("output", "errors")]
-        process = _loaded.Process(target=_be_sheepctl, args=(line, files, network, environment))
+        process = _loaded.Process(target=_be_sheepctl, args=(line, files, entered, environment))
         with _polling:
             process.start()
         started(process)
@@ -73,7 +76,7 @@ def sheepctl(
 def _be_sheepctl(
     line: Sequence[str],
     files: Sequence[Path],
-    network: Path | None,
+    namespaces: Sequence[Path],
     environment: Mapping[str, str] | None,
 ) -> None:
     gc.freeze()  # A collection would touch, and so copy, all pages of the parent.
@@ -83,7 +86,7 @@ def _be_sheepctl(
     for descriptor, path in enumerate(files, 1):
         with path.open("w") as file:
             os.dup2(file.fileno(), descriptor)
-    if network is not None:
-        with network.open() as namespace:
-            assert not ctypes.CDLL(None).setns(namespace.fileno(), 0), f"cannot enter {network}"
+    for path in namespaces:
+        with path.open() as namespace:
+            assert not ctypes.CDLL(None).setns(namespace.fileno(), 0), f"cannot enter {path}"
     run_program(partial(main, line))

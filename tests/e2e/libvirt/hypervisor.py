@@ -62,6 +62,7 @@ cat >/etc/libvirt/qemu.conf <<END
 stdio_handler = "file"
 cgroup_controllers = []
 cgroup_device_acl = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom", "/dev/ptmx"]
+$6
 END
 exec libvirtd --listen
 """
@@ -88,6 +89,9 @@ class Hypervisor:
         directory: for the host's own files.
     """
 
+    qemu_settings = ""
+    """More lines for libvirt's qemu.conf."""
+
     def __init__(
         self, number: int, enter: Sequence[str], address: str, mount: Path, directory: Path
     ) -> None:
@@ -112,7 +116,7 @@ class Hypervisor:
                 [
                     *(*self._enter, "unshare", "--mount", "--uts", "--propagation", "private"),
                     *("sh", "-c", SCRIPT, "sh", name, str(self.mount), str(self.files), uuid),
-                    self.address,
+                    *(self.address, self.qemu_settings),
                 ],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
