@@ -154,7 +154,8 @@ AREA = Area(
           sheepctl schedule promote dr
 
         It waits for a running update, applies newer backups if the target answers,
-        and clears up an update that was cut short. Then start the guests.
+        and clears up an update that was cut short. Then run the `vm define` commands
+        that it prints, and start the guests.
         """,
         NAME,
     ),
