@@ -14,8 +14,8 @@ _DRIVE = re.compile(r"(ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+|rootf
 _VOLUME = re.compile(r"[A-Za-z][\w.-]*:[^\s:]\S*|/\S+")
 SNIPPET_KEYS = ("hookscript", "cicustom")
 _NO_VOLUME = re.compile(
-    r"(net|ipconfig|serial|parallel|rng|smbios|hostpci|usb|dev)\d+|description|nameserver|cipassword|ciuser"
-    r"|sshkeys|entrypoint|env|args|lxc\..*"
+    r"(net|ipconfig|serial|parallel|rng|smbios|hostpci|usb|dev)\d+|description"
+    r"|nameserver|cipassword|ciuser|sshkeys|entrypoint|env|args|lxc\..*"
 )
 """Keys whose values can look like a volume or a path, but never name a volume."""
 _PENDING = ("pending", "pve:pending")

@@ -230,8 +230,8 @@ async def _last_set(client: Client, disk: VdiInfo) -> VmSet | None:
 
 
 async def _has_disk(client: Client, state: VdiInfo, last: VmSet, disks: Sequence[VdiInfo]) -> bool:
-    """Return whether a disk of a VM's last set is left. A template or a CD outlives its users."""
-    own = set(last.data_disks).difference(last.shared) or last.shared_written or last.shared
+    """Return whether a disk of a VM's last set is left. A shared disk does not count."""
+    own = set(last.data_disks).difference(last.shared)
     if any(disk.id in own for disk in disks):
         return True
     # Disks that were deleted and then restored have new ids, but their old names.
