@@ -14,15 +14,17 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.alerts.ledger import MOST_TEXT
 from sheepfs.api.backup_state.status import Status
 from sheepfs.api.backups import history
+from sheepfs.api.backups.points import Point
 from sheepfs.api.checks.backups import findings_of_gaps
 from sheepfs.api.ebs.records import FACTS
 from sheepfs.api.hypervisor import local_vms
 from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting, Survey
 from sheepfs.api.platform_volumes import ORDER
-from sheepfs.api.schedules import capturing, gaps
+from sheepfs.api.schedules import capturing, gaps, members
 from sheepfs.api.schedules.discovery import Finder, Found, Vm
 from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
 from sheepfs.api.schedules.running import run_now
+from sheepfs.metadata.vm_sets import VmSet
 
 DISKS = [disk(1), disk(2), disk(3)]
 VDA, VDB = Device("vda", (1,), (1,)), Device("vdb", (2,), (2,))
@@ -71,6 +73,24 @@ def test_what_a_schedule_leaves_out_is_a_gap_unless_it_is_excluded():
         text = gaps.find("s", known, found_on_a_host(domain(*devices)), covered).vms.get("db", "")
         assert text.startswith(expected), (devices, patterns, others)
         assert bool(text) == bool(expected), (devices, patterns, others)
+
+
+def test_a_vm_that_leaves_the_cluster_is_missed_while_its_old_disk_is_covered():
+    finder = Finder(DISKS, {}, {"a": Survey([domain(LOCAL)])}, {1: VmSet((1,), "db", "u", "a")})
+    found = Found(list(finder.vms.values()), outside=finder.outside)
+    for covered, is_missed in (DISKS, True), (DISKS[1:], False):
+        texts = gaps.find("s", schedules("*"), found, covered, strayed={"u": "a 1"}).vms
+        assert (LOCAL.gap in texts.get("db", "")) == is_missed
+
+
+def test_a_standby_awaits_no_backup_of_a_disk_that_has_left_its_vm():
+    old, new = VmSet((1, 2, 3), "db"), VmSet((1,), "db", left_out=(3,))
+    blank = Point("", "", "t", 1.0, 1, 1, "far", 0, 0, "")
+    points = [
+        replace(blank, id=f"p{vdi}", vdi=vdi, snapshot=snapshot, vm_set=vm_set)
+        for vdi, snapshot, vm_set in ((1, 9, new), (2, 5, old), (3, 6, old))
+    ]
+    assert members.out_of_use(points) == {"p2"}
 
 
 def test_many_gaps_are_counted_and_each_change_is_news():

@@ -83,6 +83,8 @@ class Found:
     """The hosts that have told all their VMs."""
     silent: Mapping[str, str] = field(default_factory=dict)
     """The other hosts that have a service, hold a disk or last had a VM; and why they did not."""
+    outside: Sequence[Vm] = ()
+    """The VMs that hosts report, but that have no disk in the cluster."""
 
 
 async def find_vms(client: Client) -> list[Vm]:
@@ -113,7 +115,8 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
     vms = sorted(finder.vms.values(), key=lambda vm: (vm.name, vm.uuid))
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
     hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
-    return Found(vms, finder.last, answered, {host: finder.silence(host) for host in sorted(hosts)})
+    silent = {host: finder.silence(host) for host in sorted(hosts)}
+    return Found(vms, finder.last, answered, silent, finder.outside)
 
 
 def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
@@ -148,6 +151,7 @@ class Finder:
         history: History | None = None,
     ) -> None:
         self.vms: dict[str, Vm] = {}
+        self.outside: list[Vm] = []
         self.last = last
         self._disks = {disk.id: disk for disk in disks if is_data_disk(disk.name, disk.record)}
         self._states = states
@@ -180,10 +184,14 @@ class Finder:
     def add(self, vm: Vm, ids: Iterable[int]) -> None:
         """Add a VM with these disks, unless it is known already or none of them exists."""
         disks = sorted(self._existing(ids), key=lambda disk: disk.name)
-        if not disks or vm.key in self.vms:
+        if vm.key in self.vms:
             return
         gaps = [device.gap for device in vm.devices if device.gap and not device.is_excluded]
         gaps = list(dict.fromkeys([*gaps, *vm.gaps]))
+        if not disks:
+            if vm.is_reported:
+                self.outside.append(replace(vm, gaps=tuple(gaps)))
+            return
         unsaved = [f"its definition cannot be saved: {vm.unsaved}"] if vm.unsaved else []
         self.vms[vm.key] = replace(
             vm,

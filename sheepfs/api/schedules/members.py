@@ -15,6 +15,7 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.backup_state.records import Member as Member
 from sheepfs.api.backups import history
 from sheepfs.api.backups.history import followed
+from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_data_disk, is_temporary
 from sheepfs.api.records import VdiInfo
@@ -98,6 +99,23 @@ async def forget_failures_of_unused(
         # After a manual backup, the newest snapshot is not the schedule's.
         if newest.record.attributes.get(MADE_BY) == f"{name}/{newest.tag}":
             await history.forget_failure(client, target, vdi)
+
+
+def out_of_use(points: Iterable[Point]) -> set[str]:
+    """Return the ids of those of a standby's points whose disks have left their VMs since.
+
+    The other site backs an overlay up only while a VM uses it, so no later point is due.
+    """
+    with_sets = [(each, each.vm_set) for each in points if each.vm_set and each.vm_set.vm]
+    with_sets.sort(key=lambda pair: pair[0].snapshot)
+    # By schedule too, since the set of one does not list an excluded disk that another backs up.
+    newest = {(each.cluster, each.schedule, its.vm_key): its for each, its in with_sets}
+    found = set()
+    for each, vm_set in with_sets:
+        last = newest[each.cluster, each.schedule, vm_set.vm_key]
+        if each.vdi not in (*last.disks, *last.left_out):
+            found.add(each.id)
+    return found
 
 
 async def change(client: Client, put: Sequence[Member], delete: Sequence[Member] = ()) -> None:

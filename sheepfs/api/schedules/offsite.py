@@ -219,7 +219,8 @@ async def apply(
             vdi = (await vdis.get(client, disk)).id
             # A disk that has only joined is not missed once its VM does without it.
             has_joined = not (schedule.matches(disk) or is_state_disk(disk))
-            received = members.Member(name, vdi, target, point.created, has_joined, point.id)
+            is_released = has_joined or point.id in unused
+            received = members.Member(name, vdi, target, point.created, is_released, point.id)
             await _record_received(client, received, known.get(vdi))
         releases[disk](*work[disk], marks[disk])
         _free_if_failed(outcome, disk)
@@ -243,6 +244,7 @@ async def apply(
             )
             based = set((await client.catalog.names.all()).values())
             repository.check_not_archived()
+        unused = members.out_of_use(points.values())
         # Also by its original: an earlier run may be fetching it under its former name.
         work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
         due = _disks_to_update(work, marks, based, outcome)

@@ -120,11 +120,14 @@ async def schedule_run(arguments: Namespace) -> int:
         schedule = (await manage.get(client, arguments.name)).schedule
     for what, why in run.warnings.items():
         say(f"{what}: {why}")
+    ended = status.Status(arguments.name, schedule, run)
+    for gap in status.gaps_of(ended):
+        say(f"{gap.text} ({gap.remedy})")
     if run.note:
         say(run.note)
     for what, why in run.errors.items():
         complain(f"{what}: {why}")
-    facts = status.Status(arguments.name, schedule, run).content(time.time())
+    facts = ended.content(time.time())
     disks = f"{run.disks} disk{'' if run.disks == 1 else 's'}"
     done = f"{disks} up to date" if schedule.standby else f"snapshot {run.tag} of {disks}"
     if schedule.backup and not run.errors:
