@@ -58,6 +58,10 @@ def test_a_detached_disk_leaves_its_vm():
     assert shown(find(FREE, VmSet((1, 2), "db", "u", "a"), a=[domain("u", 1)])) == [("a", [1])]
 
 
+def test_the_old_disks_of_a_domain_that_has_left_the_cluster_are_not_its_backup():
+    assert not find(FREE, VmSet((1, 2), "db", "u", "a"), a=[domain("u", outside=["vda"])]).vms
+
+
 def test_a_disk_moves_from_a_removed_domain_to_a_proxmox_guest():
     guest = Sighting(PROXMOX, "100", written=[1])
     found = find([disk(1, "images/100/a.raw")], VmSet((1,), "db", "u", "gone"), a=[guest])

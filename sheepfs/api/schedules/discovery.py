@@ -267,7 +267,9 @@ class Finder:
         vmids = self._sightings(PROXMOX)
         # A disk that a Proxmox guest has now no longer belongs to its former VM.
         moved = {vdi for vdi, disk in self._disks.items() if proxmox_vm(disk.name) in vmids}
-        for former in sets:
+        # Its old disks would pass for a new backup of a VM that has left the cluster.
+        outside = {vm.key for vm in self.outside}
+        for former in (each for each in sets if each.vm_key not in outside):
             ids = [vdi for vdi in self._former_disks(former.vm_key) if vdi not in moved]
             own = [v for v in ids if v not in self._users and self._was_of(v, former.vm_key)]
             host = self._holder_of(own) or former.host

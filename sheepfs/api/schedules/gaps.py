@@ -49,7 +49,6 @@ def find(
     if not schedules[name].backup:
         return Gaps()
     run = _Run(name, schedules, {disk.id for disk in covered}, taken, strayed or {})
-    # A VM that has left the cluster may also be known by its last set. Its host knows better.
     vms = {vm.key: vm for vm in (*found.vms, *found.outside)}
     ambiguous = repeated(vm.name for vm in vms.values())
     gaps = Gaps()

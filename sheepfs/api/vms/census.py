@@ -11,7 +11,7 @@ from sheepfs.api import snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.hypervisor import proxmox_syntax, vm_archive
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import discovery, host_requests
+from sheepfs.api.schedules import discovery
 from sheepfs.api.schedules.discovery import Found, Vm
 from sheepfs.api.vms import domain_xml
 
@@ -75,20 +75,15 @@ class Census:
         """Return the other guests with its UUID, which Proxmox VE allows under other VMIDs."""
         return [vm for vm in self.others if vm.uuid in self.uuids]
 
-    async def running_on(self, client: Client) -> dict[str, str]:
+    def running_on(self) -> dict[str, str]:
         """Return the hosts on which the VM runs or may run, each with a sentence that says so."""
         hosts = {}
-        for vm in self.own:
+        outside = (vm for vm in self.found.outside if vm.uuid in self.uuids)
+        for vm in (*self.own, *outside):
             if vm.is_running:
                 hosts[vm.host] = f"{vm.name} is running on {vm.host}"
             elif not vm.is_reported:
                 hosts.update(self._holding_hosts(vm))
-        if self.uuids and not hosts and not any(vm.is_reported for vm in self.own):
-            # A search leaves out a VM that has no disk in the cluster, as after a `blockcopy`.
-            for host, survey in (await host_requests.survey_hosts(client)).items():
-                for seen in survey.vms:
-                    if seen.is_running and self.uuids & {seen.uuid, seen.guest_uuid}:
-                        hosts[host] = f"{seen.name} is running on {host}"
         return hosts
 
     def _holding_hosts(self, vm: Vm) -> dict[str, str]:

@@ -85,7 +85,7 @@ async def define(
         key = state_disks.key_of(state.name)
         uuid = "" if key == archive.name else key
         vms = Census.of(await census.search(client), archive.name, uuid, archive)
-        running = await vms.running_on(client)
+        running = vms.running_on()
     if definition is not None:
         edited = Archive.decode(replace(archive, definition=definition).encode())
         if edited.uuid != archive.uuid:

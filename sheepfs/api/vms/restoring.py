@@ -221,7 +221,7 @@ class _Run:
                 f"the cluster already has {some_of(replaced)}. Give --name to restore a copy beside"
                 " the VM, or --overwrite to replace its disks"
             )
-        await self._check_stopped(vms)
+        self._check_stopped(vms)
         for disk in replaced.values():
             await self._check_unused(disk)
         self._warn(*warnings, *vms.doubts(), *await self._unflushed(existing))
@@ -325,9 +325,9 @@ class _Run:
         disks = await vdis.list_all(self._client)
         return await Bystanders(self._access, self._repository, vms, disks, changes).check(archive)
 
-    async def _check_stopped(self, vms: Census) -> None:
+    def _check_stopped(self, vms: Census) -> None:
         """Refuse even if the VM uses none of the backup's disks: they would make a twin of it."""
-        if hosts := await vms.running_on(self._client):
+        if hosts := vms.running_on():
             raise HeldElsewhereError(
                 f"{min(hosts.values())}. Nothing was changed: stop the VM, or restore a copy with"
                 " --name"
