@@ -50,6 +50,8 @@ CASES = {
     "hostpci0: host=03:00.0": GAP,
     "hostpci0: mapping=hba": GAP,
     "usb0: host=0781:5581": GAP,
+    "#A licence key.\n#sheepfs-exclude%3A dev1, usb0\nusb0: host=0781:5581": EXCLUDED,
+    "#sheepfs-exclude: usb1\nusb0: host=0781:5581\n[monday]\n#sheepfs-exclude: usb0": GAP,
     "usb0: spice": NOTHING,
     "ivshmem: size=32": EXCLUDED,
     "args: -cpu host,kvm=off": NOTHING,

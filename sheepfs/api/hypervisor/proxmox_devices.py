@@ -86,8 +86,10 @@ def _read(
     except OSError as error:
         vm.error = f"its configuration cannot be read: {error.strerror}"
     vm.guest_uuid = proxmox_syntax.guest_uuid(config)
+    excluded = proxmox_syntax.excluded_keys(config)
     for device in _devices(volumes, config):
-        vm.add(device)
+        is_noted = device.name.partition(" ")[0] in excluded
+        vm.add(replace(device, is_excluded=True) if is_noted else device)
     named = {*vm.written, *vm.read}
     for disk in in_folders:
         if disk.id not in named and volumes.is_in_folder(disk, vm.name):

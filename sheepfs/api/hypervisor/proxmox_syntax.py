@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
+from urllib.parse import unquote
 
 _DRIVE = re.compile(r"(ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+|rootfs|cdrom|vmstate")
 _VOLUME = re.compile(r"[A-Za-z][\w.-]*:[^\s:]\S*|/\S+")
@@ -22,6 +23,7 @@ _PENDING = ("pending", "pve:pending")
 _BOOKKEEPING = ("special:cloudinit", "special:fleecing")
 """Sections with the last values given to cloud-init, and with the scratch files of vzdump."""
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_EXCLUSION = re.compile(r"^#\s*sheepfs-exclude:(.*)", re.MULTILINE)
 _FOLDERS = {"images": "images", "iso": "template/iso", "vztmpl": "template/cache"}
 
 
@@ -84,6 +86,13 @@ def guest_uuid(config: str) -> str:
     """Return a VM's UUID; empty if it has none, as containers never do."""
     uuid = current(config, "smbios1").options.get("uuid", "").lower()
     return uuid if _UUID.fullmatch(uuid) and uuid.strip("0-") else ""
+
+
+def excluded_keys(config: str) -> set[str]:
+    """Return the keys that a guest's notes exclude from backups. Only drives have `backup=0`."""
+    # The notes are the comments before the first section, with colons encoded as in a URL.
+    notes = unquote(config.partition("\n[")[0])
+    return {key for keys in _EXCLUSION.findall(notes) for key in keys.replace(",", " ").split()}
 
 
 def forbids_freezing(config: str) -> bool:

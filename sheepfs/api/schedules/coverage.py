@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules.discovery import Vm
 from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.metadata.vm_sets import proxmox_vm
 
 
 def of_vm(vm: Vm, schedule: ScheduleRecord, others: Sequence[ScheduleRecord] = ()) -> set[int]:
@@ -48,10 +49,11 @@ def with_joined(
 
 
 def has_set(vm: Vm, covered: Collection[int]) -> bool:
-    """Return whether these disks give a VM a set. A template that it only reads does not."""
+    """Return whether these disks give a VM a set. A template of another VM does not."""
     return any(
-        disk.id in covered and (disk.id not in vm.shared or disk.id in vm.written)
+        disk.id not in vm.shared or disk.id in vm.written or proxmox_vm(disk.name) == vm.name
         for disk in vm.disks
+        if disk.id in covered
     )
 
 

@@ -300,6 +300,11 @@ class Finder:
                 vm = replace(vm, devices=(*vm.devices, *_devices_of(guest.former)))
                 ids += self._kept_disks(guest.former)
             self.add(vm, ids)
+        with_disks = {(guest.vmid, guest.uuid) for guest in guests}
+        for vmid, hosts in self._sightings(PROXMOX).items():
+            for host, seen in hosts.items():
+                if (vmid, seen.guest_uuid) not in with_disks:
+                    self.add(_described(Vm(vmid, seen.guest_uuid, host, ()), seen), ())
 
     def _kept_disks(self, former: VmSet) -> list[int]:
         """Return the disks of a guest's last set. Proxmox VE renames one that it gives away."""
