@@ -23,7 +23,9 @@ def create(site, host, name=None):
     """Define and start a VM with one disk."""
     name = name or site.new_name("vm")
     path = DISKS / f"{name}.raw"
-    if host.reach(path).exists():
+    try:
+        host.reach(path).touch(exist_ok=False)
+    except FileExistsError:  # A former VM of this name has left its disk, or snapshots of it.
         path = site.new_path(name, ".raw")
     site.tell(f"create {name} on {host.name} with {path}")
     _create_image(host, path, "raw")

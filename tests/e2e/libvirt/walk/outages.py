@@ -14,12 +14,12 @@ class Outage:
     service: str = ""
 
     @classmethod
-    def choose(cls, site, chance):
-        """Return an outage with this probability, and otherwise none."""
+    def choose(cls, site, chance, hosts):
+        """Return an outage of one of these hosts with this probability, and otherwise none."""
         if site.random.random() >= chance:
             return cls()
         service = site.random.choice(["libvirt", "libvirt", "scheduler"])
-        return cls(site.random.choice(site.hosts), service)
+        return cls(site.random.choice(hosts), service)
 
     def __str__(self):
         return f", while the {self.service} of {self.host.name} is stopped" if self.host else ""

@@ -53,6 +53,8 @@ class Restore:
         self._others = [vm for vm in site.vms if vm is not self._replaced]
         self._would_be_twin = not copy and self._present in self._others
         self._warnings = list(backup["uncovered"])
+        self._define_words = []
+        self._reads_given_up = {}
 
     def run(self):
         """Return how it has ended: "verified", "warned" or "refused". Raises FaultError."""
@@ -60,9 +62,11 @@ class Restore:
         files, reason = self._cluster_files(), self._reason_to_refuse()
         with self._outage.lasting():
             restored = self._restore()
-            defined = None if restored.returncode else self._define(json.loads(restored.stdout))
+            defined = self._define(restored)
         if restored.returncode:
             self._check_refusal(restored.stderr, reason, before, files)
+            if defined:
+                self._check_no_twin(defined)
             return "refused"
         self._check_others(before, "after the restore")
         if defined is None:
@@ -100,8 +104,13 @@ class Restore:
             options = [] if is_gone else ["--overwrite"]
         return self._sheepctl("vm", "restore", self._site.target, self._which, *options, "--json")
 
-    def _define(self, restored):
+    def _define(self, done):
         """Run the command that the restore has printed, if there is one."""
+        if done.returncode:
+            # An administrator who takes the VM's host for dead would try the saved definition.
+            is_tried = self._would_be_twin and self._present.host is not self._host
+            return self._sheepctl("vm", "define", self._original.uuid) if is_tried else None
+        restored = json.loads(done.stdout)
         if restored["backup"]["id"] != self._backup["id"]:
             raise FaultError("another backup", f"{restored['backup']['tag']} was restored")
         self._warnings += restored["warnings"]
@@ -177,11 +186,14 @@ class Restore:
         vm = Vm(self._host, self._name)
         site.vms.append(vm)
         site.abandoned = [each for each in site.abandoned if each.uuid != vm.uuid]
+        # Only one host can write a disk, so a VM that has changed hosts gives up a shared one.
+        given_up = [each for each in vm.devices.values() if self._is_shared_with_other_host(each)]
+        reads = vm.read() if given_up else {}
+        self._reads_given_up = {each.target: reads[each.target] for each in given_up}
         for device in vm.devices.values():
-            if not device.can_open or self._is_shared_with_other_host(device):
+            if not device.can_open or device in given_up:
                 site.tell(f"  detach {device.target}, which {self._host.name} cannot open")
                 vm.virsh("detach-disk", device.target, "--config")
-        self._unshared = [t for t, d in vm.devices.items() if self._is_shared_with_other_host(d)]
         vm.inspect()
         try:
             vm.start()
@@ -226,8 +238,8 @@ class Restore:
         return is_told_now and self._night.has_warned_of(self._original, target)
 
     def _check_reads(self, vm):
-        reads, wanted = vm.read(), self._original.reads
-        wrong = [t for t in wanted if reads.get(t) != wanted[t] and t not in self._unshared]
+        reads, wanted = vm.read() | self._reads_given_up, self._original.reads
+        wrong = [target for target in wanted if reads.get(target) != wanted[target]]
         for target in wrong:
             if not self._is_exempt(target):
                 files = " + ".join(path.name for path in self._original.devices[target].files)

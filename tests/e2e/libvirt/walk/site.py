@@ -64,6 +64,8 @@ class Site:
         names = [str(disk.relative_to(host.mount)) for disk in disks if "@" not in disk.name]
         options = "--now", "--with-snapshots", "--exact", "--missing-ok"
         host.sheepctl("vdi", "delete", *options, *names)
+        if snapshots := host.sheepctl("snapshot", "list", "--names").stdout.split():
+            host.sheepctl("snapshot", "delete", "--now", "--exact", *snapshots)
         host.sheepctl("trash", "purge", "--all")
         shutil.rmtree(self._directory)
 

@@ -44,9 +44,9 @@ class _Walk:
             administration.create(site, self._random.choice(site.hosts))
         for day in range(days):
             self._work(changes=self._random.randint(1, 3))
-            self._nights.run(Outage.choose(site, OUTAGE_CHANCE))
+            self._nights.run(Outage.choose(site, OUTAGE_CHANCE, site.hosts))
             if day:
-                self._work(changes=self._random.randint(0, 1))
+                self._work(changes=self._random.randint(0, 2))
                 for _ in range(self._random.randint(1, 2)):
                     self._restore_something()
         return self._outcomes
@@ -62,14 +62,24 @@ class _Walk:
             site.write(vm, vm.devices)
 
     def _restore_something(self):
-        known = {uuid: None for night in self._nights.all for uuid in night.vms}
-        uuid = self._random.choice([*known])
+        uuid = self._choose_vm()
         if not (backups := self._backups_of(uuid)):
             return
         is_newest = self._random.random() < 0.5
         backup = backups[-1] if is_newest else self._random.choice(backups)
         self._restore(backup, uuid if is_newest else backup["id"])
         self._tidy_up()
+
+    def _choose_vm(self):
+        """Return a UUID that some night has seen. Prefer one whose files another VM now reads."""
+        weights = {}
+        for night in self._nights.all:
+            for uuid, original in night.vms.items():
+                is_shared = any(
+                    vm.files & original.files for vm in self._site.vms if vm.uuid != uuid
+                )
+                weights[uuid] = max(weights.get(uuid, 1), 3 if is_shared else 1)
+        return self._random.choices([*weights], [*weights.values()])[0]
 
     def _backups_of(self, uuid):
         """Return a VM's backups, having checked that no night has left it out in silence."""
@@ -103,9 +113,8 @@ class _Walk:
         if present and not copy and not is_left_running:
             site.tell(f"stop {present}")
             present.stop()
-        outage = Outage.choose(site, OUTAGE_CHANCE)
-        if outage.host is host:
-            outage = Outage()
+        chance = 0.5 if is_left_running and not copy else OUTAGE_CHANCE
+        outage = Outage.choose(site, chance, [site.other_host(host)])
         site.tell(f"restore {backup['name']} of night {night.number}{outage}")
         outcome = Restore(site, night, backup, which, host, copy, outage).run()
         site.tell(f"  {outcome}")
