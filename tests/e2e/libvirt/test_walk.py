@@ -23,27 +23,29 @@ from e2e.soak import in_soak, only_at_full_length, slow
 pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="not applicable: its domains are PCs")]
 
 DAYS = 4
+GATE_SEED, GATE_DAYS = 2, 2
+"""Has a migration, both kinds of clones, and restores beside a shared backing file."""
 SERIES_LENGTH = 10
 MIN_VERIFIED_PER_WALK = 1.5
 
 
 def series():
-    """Return the seeds of each test. A series is short enough for a test's time limit."""
+    """Return the seeds and days of each test. A series is short enough for the time limit."""
     if chosen := os.environ.get("SHEEPFS_WALK_SEEDS"):
         first, _, last = chosen.partition("-")
         seeds = range(int(first), int(last or first) + 1)
         return [_series(seeds[start:]) for start in range(0, len(seeds), SERIES_LENGTH)]
-    rest = (range(start, 100) for start in range(SERIES_LENGTH, 100, SERIES_LENGTH))
+    first, *rest = (range(start, 100) for start in range(0, 100, SERIES_LENGTH))
     return [
-        _series(range(1)),
-        _series(range(1, SERIES_LENGTH), in_soak),
+        pytest.param([GATE_SEED], GATE_DAYS, id="short"),
+        _series(first, in_soak),
         *(_series(seeds, only_at_full_length) for seeds in rest),
     ]
 
 
 def _series(seeds, *marks):
     seeds = seeds[:SERIES_LENGTH]
-    return pytest.param(seeds, marks=marks, id=f"{seeds[0]}-{seeds[-1]}")
+    return pytest.param(seeds, DAYS, marks=marks, id=f"{seeds[0]}-{seeds[-1]}")
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +59,7 @@ def hosts(tmp_path_factory):
     directory = tmp_path_factory.mktemp("walk")
     with ExitStack() as stack:
         cluster = NamedHostsCluster(directory / "data")
+        cluster.node_options = ["--pgs=8"]
         stack.callback(cluster.destroy)
         Mounted(cluster, directory / "mnt1").start()
         cluster.mount(directory / "mnt2")
@@ -67,16 +70,15 @@ def hosts(tmp_path_factory):
         yield hosts
 
 
-@pytest.mark.parametrize("seeds", series())
-def test_a_restored_vm_reads_what_the_original_read_and_harms_no_other(hosts, seeds):
+@pytest.mark.parametrize(("seeds", "days"), series())
+def test_a_restored_vm_reads_what_the_original_read_and_harms_no_other(hosts, seeds, days):
     outcomes, failures = Counter(), []
     for seed in seeds:
         try:
-            outcomes += walk(hosts, seed, DAYS)
+            outcomes += walk(hosts, seed, days)
         except AssertionError as error:
             print(error, flush=True)
             failures.append(str(error).partition("\n")[0])
     print(f"restores of the seeds {seeds[0]} to {seeds[-1]}: {dict(outcomes)}")
     assert not failures, "\n".join(failures)
-    # One walk alone may meet only good refusals, but must then not be the gate's.
     assert outcomes["verified"] >= int(MIN_VERIFIED_PER_WALK * len(seeds)), outcomes

@@ -50,7 +50,8 @@ class Host(Hypervisor):
         cluster: a `NamedHostsCluster`.
     """
 
-    qemu_settings = "namespaces = []"  # A private /dev costs several forks for each disk.
+    # A private /dev costs forks for each disk, and remembering owners costs writes to etcd.
+    qemu_settings = "namespaces = []\nremember_owner = 0"
 
     def __init__(self, cluster, number, mount, directory):
         client = f"client{number}"

@@ -49,6 +49,8 @@ class _Walk:
                 self._work(changes=self._random.randint(0, 2))
                 for _ in range(self._random.randint(1, 2)):
                     self._restore_something()
+        for uuid in sorted({uuid for night in self._nights.all for uuid in night.vms}):
+            self._backups_of(uuid)
         return self._outcomes
 
     def _work(self, changes):
