@@ -19,6 +19,7 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.core.metadata_export import beyond
 from sheepfs.core.timeline import MEMBER, Numbers, Origin, Timeline
+from sheepfs.feedback import SHOW_NOTE
 from sheepfs.metadata.vm_sets import VmSet
 
 NIGHT_1 = f"{1e9 + DAY:.0f}"
@@ -75,6 +76,27 @@ async def test_a_set_of_a_newer_format_is_not_passed_over(target, monkeypatch):
     await store(target, "a")
     monkeypatch.setattr(VmSet, "encode", lambda _: '{"format": 2}')
     assert not await restored_vm(await store(target, "a"))
+
+
+async def test_a_template_disturbs_no_choice_and_gaps_are_told(target):
+    repository, notes = target.open(), []
+    clone = VmSet((2,), "db", left_out=(3, 4), shared=(3,), gaps=("vdb is local",))
+    # The template's point has the lower id, and goes on when the VM has no more backups.
+    for night, vdi in (1, 3), (1, 2), (2, 3), (2, 2), (3, 3):
+        vm_set = replace(clone, names=((4, "logs"),)) if vdi == 2 else VmSet((3,), shared=(3,))
+        number = night * 10 + vdi
+        draft = Point(
+            (await repository.listing()).next_id(), "ab"[vdi - 2], str(night), 1e9 + night * DAY,
+            BLOCK, 1, "c", vdi, number, f"c/{vdi}/{number}",
+            vm_set=replace(vm_set, id=str(number), run=str(night)),
+        )  # fmt: skip
+        await write_point(repository, draft, Blocks(BLOCK), None)
+    target.put(repository.manifest_name(draft.id, draft.identity), b"?")
+    assert (await restored_vm(repository), await restored_vm(repository, at=NIGHT_1)) == ("2", "1")
+    SHOW_NOTE.set(notes.append)
+    await choosing.choose_all(repository)
+    for gap in "vdb is local", "logs has no backup in this target":
+        assert f"warning: VM db: {gap}" in notes
 
 
 async def back_up_sides(target, history):

@@ -13,6 +13,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
 
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Listing, Repository
@@ -137,7 +138,8 @@ class Obstacles:
         # A time to the second, as the lists show it, names the point that has it.
         if any(point.created >= self._named_from for point in chosen):
             return None
-        for each in self._found:
+        oldest = min([*(point.id for point in chosen), *lacking.values()])
+        for each in takewhile(lambda each: each.rank > oldest, self._found):
             is_lacking = each.point is None and each.rank > lacking.get(each.disk, each.rank)
             if not (is_lacking or any(_is_newer(each, point) for point in chosen)):
                 continue

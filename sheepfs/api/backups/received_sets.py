@@ -233,12 +233,13 @@ class Received:
             is_same = identity in self._present or digest in self._digests
             return is_same or (may_be_later and includes(reached, identity))
 
-        lacking = [
-            own
-            for own in self.vms()
-            if not all(has(own.cluster, each, may_be_later=True) for each in own.shared.split())
-            or not all(has(own.cluster, e, may_be_later=False) for e in own.shared_written.split())
-        ]
+        def has_all(own: ReceivedSet) -> bool:
+            # A VM without disks of its own has none that a later state would not match.
+            exact = own.shared_written.split() if own.snapshots else []
+            shared = (*own.shared.split(), *own.shared_written.split())
+            return all(has(own.cluster, each, may_be_later=each not in exact) for each in shared)
+
+        lacking = [own for own in self.vms() if not has_all(own)]
         sets = {name: _set_of(self._agreed(own).attributes) for name, own in self._updates.items()}
         return {name: own.vm for name, own in sets.items() if own in lacking}
 
