@@ -9,8 +9,9 @@ from backups.test_sets import DAY, brief, store
 from backups.test_sets import target as target
 from backups.two_sites import disks_of, make, run, two_sites
 from e2e.soak import in_soak
-from sheepfs.api.backups import choosing, sides
+from sheepfs.api.backups import choosing, pruning, sides
 from sheepfs.api.backups.points import Point, Recovery
+from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.backups.writing import write_point
 from sheepfs.api.schedules import manage, running
@@ -134,6 +135,20 @@ async def test_no_point_of_a_side_that_was_given_up_is_chosen(target):
         tags = brief(chosen)[1:], brief(everything)[1:], await restored_vm(repository)
         assert tags == (wanted,) * 3, (history, kept)
         assert await restored_vm(repository, at=NIGHT_1) == "1"
+
+
+async def test_one_side_displaces_no_point_of_another(target):
+    for history, kept, wanted in [
+        ("orrttt", RECOVERED, "a3 a6"),
+        ("oottt", (), "a2 a5"),
+        ("oottt", RECOVERED, "a5"),
+        ("ot" + "r" * 32, (), "a34"),
+    ]:
+        await back_up_sides(target, history)
+        repository = target.open()
+        repository.kept_sides = {"c": kept}
+        await pruning.prune(repository, Keep(last=1))
+        assert brief(await repository.points()) == wanted, history
 
 
 def test_a_side_knows_which_snapshots_its_recovery_had():

@@ -18,6 +18,7 @@ from console.cached_views import CachedView
 from sheepfs.api.backups import targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.sets import is_state
+from sheepfs.api.backups.sides import Verdict
 from sheepfs.api.client import Client
 from sheepfs.api.vms import saved
 
@@ -37,6 +38,8 @@ class Backup(NamedTuple):
     created: float
     size: int
     disk: str
+    objection: str = ""
+    """Why no restore would choose it by itself; see `Verdict.objection`."""
 
 
 class Contents(NamedTuple):
@@ -88,8 +91,9 @@ class TargetViews:
                     known[listing.finished[one.id]] = saved.brief(one)
             points = sorted(known.values(), key=lambda one: (one.created, one.id), reverse=True)
             vms = await saved.among(repository, points)
+        objection = Verdict.of(points, repository.kept_sides).objection
         backups = [
-            Backup(one.id, one.name, one.tag, one.created, one.size, one.disk)
+            Backup(one.id, one.name, one.tag, one.created, one.size, one.disk, objection(one))
             for one in points
             if not is_state(one)  # A state disk is restored with its VM, and is useless alone.
         ]

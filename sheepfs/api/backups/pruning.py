@@ -11,6 +11,7 @@ Always holds, with any number of backups and prunes at once, and if any of them 
   and the target's own clock shows that this was first reported long enough ago.
 - The rules count a VM's complete sets too, so incomplete ones never displace them.
 - A VM's state stays as long as any disk of its set that was not shared.
+- The points of one side of a split cluster never displace those of another.
 - Nothing is forgotten while the clocks of this host and the target disagree.
 - Retention forgets no point that a restore has pinned.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
@@ -28,7 +29,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from sheepfs.api import doubts
-from sheepfs.api.backups import catalogue, locking, metadata_copies, pins, retention, target_clock
+from sheepfs.api.backups import (
+    catalogue,
+    locking,
+    metadata_copies,
+    pins,
+    retention,
+    sides,
+    target_clock,
+)
 from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point
@@ -139,9 +148,15 @@ async def prune(
     expired = await _expired(repository, listing, now - max(grace_s, within_s)) if ruled else {}
     sets = await _sets(repository, list(arrivals))
     surplus = partial(_surplus, keep=keep, arrivals=arrivals, period=period)
+    is_explicit = deleted_s is not None
+    outdated = _outdated(sets, ruled, surplus, expired, is_explicit=is_explicit)
+    for history in sides.histories(list(arrivals), repository.kept_sides):
+        of_side = await _sets(repository, history)
+        unneeded = _outdated(of_side, ruled, surplus, expired, is_explicit=is_explicit)
+        outdated -= set(history) - unneeded
     old = {
         point
-        for point in _outdated(sets, ruled, surplus, expired, is_explicit=deleted_s is not None)
+        for point in outdated
         if (point.cluster, point.vdi) not in spared
         and not (within_s and arrivals[point] >= now - within_s)
         and not (point.vm_set and point.vm_set.id in arriving)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from sheepfs.api.backups import history, locations
+from sheepfs.api.backups import history, locations, sides
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key
@@ -190,6 +190,7 @@ async def opened(
     record = await _record(client, name)
     key, access = Key(record.key), S3Access(**record.s3)
     async with opened_at(record.url, key, access, name, as_of=as_of) as repository:
+        await sides.learn(client, repository)
         yield repository
 
 

@@ -28,7 +28,6 @@ from sheepfs.api.backups import (
     history,
     restoring,
     sending,
-    sides,
     targets,
 )
 from sheepfs.api.backups.obstacles import how_to_name
@@ -238,7 +237,6 @@ async def apply(
             if list_s < math.inf:
                 nursery.start_soon(_cancel_if_lost, repository, outcome, step, nursery.cancel_scope)
             repository.shares_listing = True
-            await sides.learn(client, repository)
             follower, points, marks = await _follow_catalogue(
                 access, repository, schedule, outcome, known
             )

@@ -22,6 +22,7 @@ from sheepfs.api.hypervisor.vm_archive import LIBVIRT, MAX_BYTES, Archive, parse
 from sheepfs.api.names import is_temporary
 from sheepfs.api.open_vdi import OpenVdi
 from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules import undefined
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import (
     Access,
@@ -110,7 +111,8 @@ async def write(
 
     Args:
         copies: how many the state disk is to have.
-        is_of_host: refuse it if the host has lost a file that the former archive has.
+        is_of_host: refuse it if the host has lost a file that the former archive has, or has not
+            been given what a promoted standby has received.
         creating: shared by concurrent calls, whose transactions would otherwise conflict.
 
     Raises:
@@ -134,8 +136,11 @@ async def write(
             former = None if stored.startswith(archive) else Archive.decode(stored)
         if former and is_of_host:
             _check_nothing_lost(former, Archive.decode(archive))
+            if undefined.among([old]):
+                _check_not_older(former, Archive.decode(archive))
         if not stored.startswith(archive):
             await _renew(access, old, archive)
+    await undefined.mark(client, undefined.among([old]), is_set=False)
     if old.copies != copies or old.is_moving:
         try:
             await vdis.set_copies(client, old.id, copies, ignore_progress)
@@ -187,6 +192,16 @@ def _check_nothing_lost(former: Archive, new: Archive) -> None:
         if role in former.files and role not in new.files:
             remedy = command("sheepctl vm define --overwrite", new.name)
             raise SheepError(f"its host lacks {path}, which is saved. To put it back: {remedy}")
+
+
+def _check_not_older(received: Archive, new: Archive) -> None:
+    """After a failback, a host still has the VM as it was before the failover."""
+    if (received.definition, received.files) != (new.definition, new.files):
+        remedy = command("sheepctl vm define --overwrite", received.name)
+        raise SheepError(
+            "its host has not been given the definition and state that came from the other site."
+            f" Stop the VM, and run: {remedy}"
+        )
 
 
 async def _fill(access: Access, draft: ImageInfo, archive: bytes) -> None:

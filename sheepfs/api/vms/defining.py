@@ -19,7 +19,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
 from sheepfs.api.mounts import real_path
 from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import state_disks, unfinished
+from sheepfs.api.schedules import state_disks, undefined, unfinished
 from sheepfs.api.text import command, some_of
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
 from sheepfs.api.vms import census, libvirt_host, proxmox_host, state_lookup
@@ -114,6 +114,7 @@ async def define(
     except OSError as error:
         raise SheepError(f"{archive.name} was not defined: {error}") from error
     await unfinished.mark(client, marked, is_set=False)
+    await undefined.mark(client, undefined.among([state]), is_set=False)
     for doubt in vms.doubts():
         note(doubt)
     names = tuple(sorted({disk.name for disk in disks.values()}))

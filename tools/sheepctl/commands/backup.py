@@ -74,7 +74,7 @@ async def opened_target(
             client = client or await stack.enter_async_context(open_client(arguments))
             opening = targets.opened(client, arguments.target, as_of=as_of)
         repository = await stack.enter_async_context(opening)
-        if client:
+        if client and targets.is_url(arguments.target):
             await sides.learn(client, repository)
         yield repository
 
