@@ -47,9 +47,10 @@ class Night:
 
     def has_warned_of(self, original, target):
         """Return whether a warning of this night named that very device."""
-        if target in original.unknowable and names_device(self.warnings, original, target):
-            return True
-        return names_device(self.warnings_about(original), original, target)
+        warnings = self.warnings_about(original)
+        if target in original.unknowable:
+            warnings += [text for text in self.warnings if mentions(text, original.host.name)]
+        return names_device(warnings, original, target)
 
 
 def mentions(text, *names):
@@ -91,7 +92,7 @@ class Nights:
         """By UUID: the devices that a VM had when its host last told of it."""
 
     def run(self, outage):
-        """Run the schedule, during an outage if that names a host."""
+        """Run the schedule, perhaps during an outage."""
         site, number = self._site, len(self.all) + 1
         host = outage.choose_host(site)
         site.tell(f"night {number}, run on {host.name}{outage}")

@@ -65,11 +65,14 @@ class _Walk:
 
     def _restore_something(self):
         uuid = self._choose_vm()
-        if not (backups := self._backups_of(uuid)):
+        listed = self._backups_of(uuid)
+        # The disks of an undefined VM are still backed up, but there is no original to compare.
+        backups = [backup for backup in listed if uuid in self._nights.of_backup(backup).vms]
+        if not backups:
             return
         is_newest = self._random.random() < 0.5
         backup = backups[-1] if is_newest else self._random.choice(backups)
-        self._restore(backup, uuid if is_newest else backup["id"])
+        self._restore(backup, uuid if is_newest and backup is listed[-1] else backup["id"])
         self._tidy_up()
 
     def _choose_vm(self):
@@ -93,8 +96,7 @@ class _Walk:
             original = night.vms.get(uuid)
             if original and night.tag not in tags and self._was_promised(night, original):
                 raise FaultError("no backup", f"night {night.number} is silent on {original.name}")
-        # A silent host's VM may be backed up although it was undefined meanwhile.
-        return [backup for backup in backups if uuid in self._nights.of_backup(backup).vms]
+        return backups
 
     def _was_promised(self, night, original):
         """Return whether the administrator had every reason to count on a backup of a VM."""
