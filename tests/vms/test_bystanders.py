@@ -12,7 +12,7 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.hypervisor.sightings import DOMAIN, PROXMOX, Device, Sighting, Survey
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, ArchiveError
 from sheepfs.api.schedules import host_requests, state_disks
-from sheepfs.api.vms import comparing
+from sheepfs.api.vms import comparing, single_disks
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
 from sheepfs.core.errors import HeldElsewhereError, UsageError, VdiExistsError
@@ -91,6 +91,17 @@ async def test_a_shared_base_is_skipped_if_it_is_equal_and_never_changed(tmp_pat
             with pytest.raises(VdiExistsError, match=r"VM web uses base\.raw.*--name"):
                 await restore(site.client, repository, "db", overwrite=overwrite)
         assert await site.read("db.qcow2", 1000, 1) == b"2"
+
+        async def refused(*names, force=False):
+            points = dict.fromkeys(names, point)
+            found = await single_disks.check_overlays(site.client, repository, points, force=force)
+            return list(found)
+
+        assert await refused("base.raw") == await refused("base.raw", "db.qcow2") == ["base.raw"]
+        assert not await refused("base.raw", force=True)
+        assert not await refused("base.raw", "db.qcow2", "web.qcow2")
+        await site.write("base.raw", 0, b"1")
+        assert not await refused("base.raw")
 
 
 async def test_an_overlay_of_no_known_vm_stops_a_restore_only_beside_a_silent_host(

@@ -206,7 +206,7 @@ AREA = Area(
         flag("--update", "bring an existing disk up to date, unless it has changes of its own"),
         flag("--overwrite", "like --update, but keep such changes in a snapshot and go on"),
         Argument("--file", metavar="FILE", completer=files, help="write a file, not a disk"),
-        flag("--force", "replace that file"),
+        flag("--force", "replace that file, or a disk that is the base of several VMs"),
         flag("--skip-damaged", "go on past damage, name its ranges, and exit with 1 if any"),
     ),
     Command(

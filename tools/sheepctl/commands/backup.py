@@ -40,6 +40,7 @@ from sheepfs.api.client import Client, open_client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import manual, offsite
 from sheepfs.api.text import command, moment, printable
+from sheepfs.api.vms import single_disks
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.feedback import note
@@ -209,6 +210,9 @@ async def backup_restore(arguments: Namespace) -> int:
         repository = await stack.enter_async_context(opened_target(arguments, client))
         repository.shares_listing = True
         chosen, broken = await _choose(arguments, repository)
+        if client and (arguments.update or arguments.overwrite):
+            chosen, refused = await _spare_overlays(arguments, client, repository, chosen)
+            broken |= refused
 
         async def work(point: Point) -> tuple[str, dict[str, Any]]:
             try:
@@ -250,6 +254,27 @@ async def _choose(
     return chosen, refused
 
 
+async def _spare_overlays(
+    arguments: Namespace, client: Client, repository: Repository, chosen: list[Point]
+) -> tuple[list[Point], dict[str, SheepError]]:
+    """Return the points that may replace their disks, and why the others may not."""
+    names = [await _name_for(arguments, client, repository, point) for point in chosen]
+    points = dict(zip(names, chosen, strict=True))
+    refused = await single_disks.check_overlays(client, repository, points, force=arguments.force)
+    if refused and len(chosen) == 1:
+        raise refused[names[0]]
+    allowed = [point for point, name in zip(chosen, names, strict=True) if name not in refused]
+    return allowed, refused
+
+
+async def _name_for(
+    arguments: Namespace, client: Client, repository: Repository, point: Point
+) -> str:
+    if not arguments.name:
+        return point.name
+    return await restored_images.name_for(client, repository, point, arguments.name)
+
+
 def _check_restore(arguments: Namespace) -> None:
     _check_names_or_all(arguments)
     changes = arguments.update or arguments.overwrite
@@ -276,9 +301,7 @@ async def _restore(
         return await restoring.to_file(
             repository, point, arguments.file, arguments.force, skip_damaged=skip
         )
-    name = point.name
-    if arguments.name:
-        name = await restored_images.name_for(client, repository, point, arguments.name)
+    name = await _name_for(arguments, client, repository, point)
     if arguments.update or arguments.overwrite:
         return await restoring.update(
             client, repository, point, name, overwrite=arguments.overwrite
