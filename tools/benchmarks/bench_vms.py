@@ -1,4 +1,4 @@
-"""Measure a scheduled backup of many VMs, beside a version that backs up only their disks.
+"""Measure a scheduled backup of many VMs, beside an earlier version.
 
 Each version has a cluster of its own, with one mount and one scheduler. The VMs are domains of
 libvirt's test driver. Each has UEFI variables and two disks, which are in use and change before
@@ -26,8 +26,8 @@ from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.units import parse_size
 
-BASELINE = "cf938291"
-LIMIT = 1.3
+BASELINE = "1f8133bb"
+LIMIT = 1.1
 REBOOTED_EVERY = 20
 """Between two runs, one of so many VMs changes its UEFI variables."""
 _DOMAIN = """<domain type='test'><name>vm{number}</name><uuid>{uuid}</uuid><memory>1024</memory>
