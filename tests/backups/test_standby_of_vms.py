@@ -43,6 +43,7 @@ async def test_a_promoted_vm_is_whole(seed, monkeypatch):
             for _ in range(2):
                 shop.define([await shop.create("overlay"), await shop.create("raw"), template])
             for shop.day in range(RUNS):
+                before = dict(shop.told)
                 if shop.day:
                     await shop.change()
                 await shop.run()
@@ -65,7 +66,9 @@ async def test_a_promoted_vm_is_whole(seed, monkeypatch):
             for name in {name for own in followed.values() for files in own for name in files}:
                 assert here[name] == there[name]
                 assert name in done.disks
-            assert here.keys() <= there.keys() | {name for name in here if name.startswith(".vms")}
+            # Only the next run's catalogue reports the state disk of a destroyed VM deleted.
+            late = {name for vm in before.keys() - shop.vms.keys() for name in before[vm]}
+            assert all(name.startswith(".vms") for name in here.keys() - there.keys() - late)
             taken = [each.vdi_name for each in await snapshots.list_all(standby.client)]
             assert len(taken) == len(set(taken))
             told = {vm.name: (vm.define_command, vm.gaps[0]) for vm in done.vms}

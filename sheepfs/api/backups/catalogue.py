@@ -454,6 +454,7 @@ class _Index:
 
     async def sets(self, deleted: Collection[str]) -> Sets:
         """After `disks`, read as many more manifests as it takes to find each disk's best point."""
+        await self._read_shared()
         done: set[tuple[str, int]] = set()
         while True:
             sets = Sets(self._usable(), deleted)
@@ -462,6 +463,25 @@ class _Index:
             wanted = (points for disk, points in self.points.items() if disk[:2] in more)
             await self._read([backup for points in wanted for backup in points])
             done |= more
+
+    async def _read_shared(self) -> None:
+        """Read the points of shared disks that were snapshotted closest to those of their VMs.
+
+        A template goes on when a VM has no more backups. Without this, that VM's last set would
+        seem incomplete, and all points of both would be read.
+        """
+        by_id: dict[tuple[str, int], dict[str, int]] = defaultdict(dict)
+        for (cluster, vdi, _), points in self.points.items():
+            by_id[cluster, vdi] |= points
+        sets, wanted = Sets(self._usable()), set[str]()
+        for point in (own[-1] for own in sets.disks):
+            shared = point.vm_set.shared if point.vm_set and not sets.fits(point) else ()
+            for vdi in set(shared).intersection(sets.missing(point)):
+                points = by_id[point.cluster, vdi]
+                distances = [(abs(at - point.snapshot), backup) for backup, at in points.items()]
+                # Two, because the next run's may be closer than that of the VM's own run.
+                wanted.update(backup for _, backup in sorted(distances)[:2])
+        await self._read(wanted)
 
 
 class _BriefIndex(_Index):

@@ -24,7 +24,7 @@ from sheepfs.api.backups.catalogue import Catalogue
 from sheepfs.api.backups.lineage import Lineage, original_of
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import is_state, vm_of
+from sheepfs.api.backups.sets import is_shared, is_state, vm_of
 from sheepfs.api.client import Client
 from sheepfs.api.names import is_temporary
 from sheepfs.api.transfer import switching
@@ -334,11 +334,6 @@ class Follower:
         await vdis.rename(self._client, disk.vdi, name)
         self._named[name] = replace(self._named.pop(disk.name), name=name)
         note(f"{disk.name} is now {name}")
-
-
-def is_shared(point: Point) -> bool:
-    """Return whether several VMs used a point's disk."""
-    return point.vm_set is not None and point.vdi in point.vm_set.shared
 
 
 def _needs(point: Point, other: Point) -> bool:

@@ -123,7 +123,8 @@ async def prune(
         interval_s: the time between two points, which says how far `keep.last` reaches back.
         deleted_s: instead, all points of a disk expire this long after its deletion.
         spared: the cluster id and the id of each disk that keeps all its points.
-        arriving: the ids of the sets that are still being sent, which keep their points.
+        arriving: the ids of the sets that are still being sent, which keep their points. For a
+            set with a shared disk, also its `run`, since other sets of that run complete it.
 
     Raises:
         ClockError: this host's clock differs from the target's; nothing was changed.
@@ -159,7 +160,7 @@ async def prune(
         for point in outdated
         if (point.cluster, point.vdi) not in spared
         and not (within_s and arrivals[point] >= now - within_s)
-        and not (point.vm_set and point.vm_set.id in arriving)
+        and not _is_arriving(point, arriving)
     }
     data = await repository.objects(DATA)
     overwritten = await _find_overwritten(repository)
@@ -176,6 +177,12 @@ async def prune(
     if failure is not None:
         raise failure
     return Pruned(tuple(forgotten), 0, 0)
+
+
+def _is_arriving(point: Point, arriving: Collection[str]) -> bool:
+    if not (vm_set := point.vm_set):
+        return False
+    return vm_set.id in arriving or (bool(vm_set.shared) and vm_set.run in arriving)
 
 
 async def _confirmed_time(repository: Repository, listing: Listing) -> float:
@@ -226,7 +233,7 @@ async def _unless_damaged(
 ) -> tuple[list[Point], DamagedError | None]:
     """Return the `old` points except those of VMs with a damaged disk, and the first damage."""
     sizes = {each.name: each.size_bytes for each in data}
-    failure, needed = None, set[Point]()
+    failure, damaged = None, set[Point]()
     for points in sets.disks:
         own = [point for point in points if point in ruled]
         kept = [point for point in own if point not in old]
@@ -235,7 +242,10 @@ async def _unless_damaged(
             await _check_present(repository, kept, sizes, heirs)
         except DamagedError as error:
             failure = failure or error
-            needed.update(own, *(sets.members(point) for point in own))
+            damaged.update(own)
+    needed = damaged.union(*map(sets.members, damaged))
+    # The set of a shared disk does not list the VMs that need it.
+    needed.update(*(members for members in sets.complete if damaged.intersection(members)))
     old = old - needed
     return [point for points in sets.disks for point in points if point in old], failure
 

@@ -11,8 +11,11 @@ import re
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from functools import partial
+
+import trio
 
 from sheepfs.api.backups import index
 from sheepfs.api.backups.fetch_cache import Fetch, FetchCache
@@ -30,6 +33,7 @@ from sheepfs.api.backups.repository import Repository, pack_name
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.tasks import plain_errors
 
 _CHUNK_BYTES = 1 << 20
 """The unit in which sequential reads are detected."""
@@ -42,6 +46,8 @@ _SAME_OWNER = re.compile(rb"(.)\1*", re.DOTALL)
 _DATA, _HOLE = re.compile(rb"[^\0]"), re.compile(rb"\0")
 """Match a block in `Segment.owners`."""
 _PAGES_PER_SEEK = 2
+_CACHE_BYTES = 16 << 20
+_FETCH_S = 300.0
 
 
 class _PieceData:
@@ -234,3 +240,18 @@ def _end_of_page(offset: int) -> int:
 
 def _page_bytes(page: Page) -> int:
     return sum(len(each.owners) + len(each.pieces) * _REFERENCE_BYTES for each in page.values())
+
+
+@asynccontextmanager
+async def opened(repository: Repository, point: Point) -> AsyncIterator[PointReader]:
+    """Yield a reader with a small cache of its own."""
+    with plain_errors():
+        async with trio.open_nursery() as nursery:
+            yield PointReader(repository, FetchCache(nursery, _CACHE_BYTES, _FETCH_S), point)
+            nursery.cancel_scope.cancel()
+
+
+async def first_bytes(repository: Repository, point: Point, length: int) -> bytes:
+    """Return the beginning of a point. Raises SheepError."""
+    async with opened(repository, point) as reader:
+        return bytes(await reader.read(0, length))

@@ -20,11 +20,10 @@ from sheepfs.api.backups.following import (
     clashes,
     former_name,
     free_path,
-    is_shared,
     name_aside,
 )
 from sheepfs.api.backups.points import Point, includes, versions_of
-from sheepfs.api.backups.sets import Sets, is_state
+from sheepfs.api.backups.sets import Sets, is_shared, is_state
 from sheepfs.api.client import Client
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import Access, ImageInfo, image_info
@@ -100,7 +99,7 @@ def mark_of(point: Point, sets: Sets, covered: Collection[str], gaps: Sequence[s
         shared_written=" ".join(shared[vdi] for vdi in sorted(shared.keys() & own.shared_written)),
         gaps=_fitted(gaps),
     )
-    return received.encode().decode() if own.vm or ids[1:] else ""
+    return received.encode().decode() if own.vm or shared or ids[1:] else ""
 
 
 def _fitted(gaps: Sequence[str]) -> str:
@@ -226,6 +225,10 @@ class Received:
     def without_shared(self) -> dict[str, str]:
         """Return the disks whose VM lacks a shared disk as its set had it, each with that VM."""
         reached = versions_of(self._present, {})
+        sets = {name: _set_of(self._agreed(own).attributes) for name, own in self._updates.items()}
+        now_shared = {
+            f"{own.cluster}/{own.shared.partition('/')[0]}" for own in sets.values() if not own.vm
+        }
 
         def has(cluster: str, shared: str, *, may_be_later: bool) -> bool:
             snapshot, _, digest = shared.partition("=")
@@ -234,13 +237,16 @@ class Received:
             return is_same or (may_be_later and includes(reached, identity))
 
         def has_all(own: ReceivedSet) -> bool:
+            # A disk that has become shared since is updated without waiting for its former VM.
+            gone = set(own.identities()) - self._present
+            if any(identity.rpartition("/")[0] in now_shared for identity in gone):
+                return False
             # A VM without disks of its own has none that a later state would not match.
             exact = own.shared_written.split() if own.snapshots else []
             shared = (*own.shared.split(), *own.shared_written.split())
             return all(has(own.cluster, each, may_be_later=each not in exact) for each in shared)
 
         lacking = [own for own in self.vms() if not has_all(own)]
-        sets = {name: _set_of(self._agreed(own).attributes) for name, own in self._updates.items()}
         return {name: own.vm for name, own in sets.items() if own in lacking}
 
     def without_state(self) -> dict[str, str]:

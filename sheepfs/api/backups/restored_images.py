@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import trio
-
 from sheepfs.api import image_disks
-from sheepfs.api.backups.fetch_cache import FetchCache
 from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.random_access import PointReader
+from sheepfs.api.backups.random_access import first_bytes
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
@@ -17,10 +14,6 @@ from sheepfs.api.names import mount_name
 from sheepfs.api.transfer.files import check_target
 from sheepfs.api.transfer.image_copies import check_restored_file
 from sheepfs.core.image_header import HEAD, format_by_name
-from sheepfs.tasks import plain_errors
-
-_CACHE_BYTES = 16 << 20
-_FETCH_S = 300.0
 
 
 async def check_file(repository: Repository, point: Point, file: str, force: bool) -> None:
@@ -45,10 +38,6 @@ async def name_for(client: Client, repository: Repository, point: Point, typed: 
 
 async def _head(repository: Repository, point: Point) -> bytes:
     """Return a point's first bytes; none if they are damaged, which the restore will report."""
-    head = b""
-    with suppress(DamagedError), plain_errors():
-        async with trio.open_nursery() as nursery:
-            cache = FetchCache(nursery, _CACHE_BYTES, _FETCH_S)
-            head = bytes(await PointReader(repository, cache, point).read(0, HEAD))
-            nursery.cancel_scope.cancel()
-    return head
+    with suppress(DamagedError):
+        return await first_bytes(repository, point, HEAD)
+    return b""

@@ -242,6 +242,11 @@ def is_state(point: Point) -> bool:
     return point.vm_set is not None and point.vm_set.state == point.vdi
 
 
+def is_shared(point: Point) -> bool:
+    """Return whether several VMs used a point's disk."""
+    return point.vm_set is not None and point.vdi in point.vm_set.shared
+
+
 def old_state_warning(vm: str) -> str:
     """Return what to say about a VM whose disks come without the state of their instant."""
     return f"the definition and TPM state of {vm} are missing, or not of its disks' instant"

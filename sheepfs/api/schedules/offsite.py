@@ -34,7 +34,7 @@ from sheepfs.api.backups.obstacles import how_to_name
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.received_sets import Received, ReceivedSet, mark_of
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import old_state_warning
+from sheepfs.api.backups.sets import is_shared, old_state_warning
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.schedules import expiry, members
@@ -305,7 +305,7 @@ async def _follow_catalogue(
     found, sets = choice.catalogue, choice.sets
     joined = followed_disks.beside(found, schedule.matches)
     # No set names a deleted template any more, but its copy has to go too.
-    if deleted := {disk.point.name for disk in found.deleted if following.is_shared(disk.point)}:
+    if deleted := {disk.point.name for disk in found.deleted if is_shared(disk.point)}:
         names = await access.connection.catalog.names.all()
         joined |= deleted.intersection(names.get(m.vdi) for m in known.values() if m.is_released)
 

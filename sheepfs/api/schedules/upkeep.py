@@ -197,13 +197,18 @@ class Upkeep:
                     self._repository, keep, schedule=self._name, cluster=self._cluster,
                     period=period, patient=True, interval_s=self._schedule.calendar().interval_s,
                     spared=await pruning.disks_to_spare(self._client),
-                    arriving={each.id for each in self._outcome.busy if isinstance(each, VmSet)},
+                    arriving=self._arriving(),
                 )  # fmt: skip
                 if done.locked_until:
                     return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)
         except DeniedError:
             self._note_denied()
         return IDLE_CHECK_S
+
+    def _arriving(self) -> set[str]:
+        """Return what `pruning.prune` takes as `arriving`."""
+        sets = [each for each in self._outcome.busy if isinstance(each, VmSet)]
+        return {each.id for each in sets} | {each.run for each in sets if each.shared}
 
     async def _renew_locks(self) -> float:
         """Like `_prune`, but nothing expires. Object Lock must not lapse over one wrong clock."""

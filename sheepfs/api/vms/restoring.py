@@ -20,6 +20,7 @@ import trio
 from sheepfs.api import vdis
 from sheepfs.api.backups import restoring
 from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.random_access import first_bytes
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
@@ -148,7 +149,7 @@ async def _define_command(client: Client, name: str, key: str, options: str) -> 
 
 
 async def _archive_in(repository: Repository, state: Point, backup: VmBackup) -> Archive:
-    archive = Archive.decode(await comparing.first_bytes(repository, state, vm_archive.MAX_BYTES))
+    archive = Archive.decode(await first_bytes(repository, state, vm_archive.MAX_BYTES))
     if (archive.uuid or archive.name) not in (backup.uuid, backup.name):
         raise ArchiveError(f"the saved definition is that of another VM, {archive.name}")
     return archive
@@ -372,7 +373,7 @@ class _Run:
     async def as_copy(self, copy: Copy, state: Point | None, original: Archive | None) -> None:
         """Restore under new names, and give the copy a definition of its own."""
         wanted = {copy.names[point.name]: point for point in self._points}
-        headers = await copy.headers(partial(comparing.first_bytes, self._repository))
+        headers = await copy.headers(partial(first_bytes, self._repository))
         existing = await self._existing(wanted)
         # A CD image or a template is restored only if it is missing.
         for name in copy.shared.intersection(existing):

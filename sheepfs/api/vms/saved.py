@@ -10,7 +10,7 @@ from sheepfs.api.backups import catalogue, gaps
 from sheepfs.api.backups.obstacles import Obstacle, Obstacles, of_point
 from sheepfs.api.backups.points import Point, choose_at, oldest_first
 from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sets import Sets, complete_sets, going_back, is_state, vm_of
+from sheepfs.api.backups.sets import Sets, complete_sets, going_back, is_shared, is_state, vm_of
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.text import command, moment, some_of
 from sheepfs.api.transfer.disk_settings import DiskSettings
@@ -109,7 +109,7 @@ async def read_points(repository: Repository, until: Collection[str] = ()) -> li
                 note(f"point {backup} of {repository.name} is left out: {error}")
             moved(len(batch))
             if until:
-                whole = complete_sets([point for point in points if vm_of(point) in until])
+                whole = complete_sets([p for p in points if vm_of(p) in until or is_shared(p)])
                 if {vm_of(members[0]) for members in whole}.issuperset(until):
                     break
     return points
