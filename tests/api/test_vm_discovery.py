@@ -9,6 +9,7 @@ from harness.prerequisites import needs
 from sheepfs.api.hypervisor import local_vms, vm_archive
 from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.hypervisor.local_vms import DOMAIN, PROXMOX, Sighting, Survey
+from sheepfs.api.hypervisor.sightings import Device
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import grouping, taking
 from sheepfs.api.schedules.discovery import Finder, Found
@@ -85,6 +86,13 @@ def test_a_shared_disk_is_in_each_set_that_is_taken_with_it():
     assert (together[3].vm, together[3].run) == ("", alone[2].run)
     assert together[1].backup_id != together[2].backup_id
     assert (alone[2].disks, alone[2].left_out) == ((2,), (3,))
+
+
+def test_a_clone_whose_overlay_is_outside_the_cluster_has_a_set_with_that_gap():
+    clone = domain("v")
+    clone.add(Device("vda", (3,), gap="vda is outside"))
+    groups = grouping.plan(FREE, find(FREE, a=[domain("u", 1, read=[3]), clone]), {})
+    assert [g.vm_set.gaps for g in groups if g.vm_set.uuid == "v"] == [("vda is outside",)]
 
 
 def test_a_vmid_in_two_storages_is_one_guest_unless_two_hosts_have_it():

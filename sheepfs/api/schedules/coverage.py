@@ -50,8 +50,11 @@ def with_joined(
 
 def has_set(vm: Vm, covered: Collection[int]) -> bool:
     """Return whether these disks give a VM a set. A template of another VM does not."""
+    # Unless the overlay on that template is outside the cluster: only a set can tell of that gap.
+    with_gaps = (each for each in vm.devices if each.gap and not each.is_excluded)
+    giving = vm.written.union(*(device.disks for device in with_gaps))
     return any(
-        disk.id not in vm.shared or disk.id in vm.written or proxmox_vm(disk.name) == vm.name
+        disk.id not in vm.shared or disk.id in giving or proxmox_vm(disk.name) == vm.name
         for disk in vm.disks
         if disk.id in covered
     )
