@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
 
 import pytest
@@ -13,7 +14,7 @@ from sheepfs.api.hypervisor import image_links, libvirt_devices, libvirt_files, 
 from sheepfs.api.hypervisor.guest_agent import GuestAgentError
 from sheepfs.api.hypervisor.guests import Domain, Hypervisor
 from sheepfs.api.hypervisor.image_files import ImageFiles
-from sheepfs.api.hypervisor.sightings import DOMAIN, Sighting
+from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting
 from sheepfs.api.hypervisor.vm_archive import NVRAM, Archive, parse_domain
 from sheepfs.api.records import VdiInfo
 from sheepfs.core.records import VdiRecord
@@ -96,6 +97,8 @@ def test_what_cannot_be_followed_is_a_gap(tmp_path):
         device = files.device("vda", f"{tmp_path}/top", "qcow2", is_written=True)
         assert (device.gap[:5], names(files, device.written)) == ("vda: ", "top")
         assert gap in device.gap
+        assert device.missing == ((f"{tmp_path}/gone",) if backing == "gone" else ())
+        assert Device.parse(json.loads(json.dumps(asdict(device)))) == device
         assert "password" not in device.gap
 
 

@@ -16,6 +16,7 @@ from sheepfs.api.vms import comparing, single_disks
 from sheepfs.api.vms.defining import define, read_archive
 from sheepfs.api.vms.restoring import restore
 from sheepfs.core.errors import HeldElsewhereError, UsageError, VdiExistsError
+from sheepfs.metadata.vm_sets import VM_SET, VmSet
 from vms.hosts import CONFIG, OTHER_UUID, UUID, back_up, disk_xml, domain, save, save_domain
 from vms.test_restoring import site_with
 
@@ -42,11 +43,11 @@ def overlay_on(path):
     return header.ljust(80, b"\0") + path.encode()
 
 
-async def sighting(site, name, uuid, *chain, gap="", **facts):
+async def sighting(site, name, uuid, *chain, gap="", missing=(), **facts):
     """A domain that writes to the first disk of a chain."""
     ids = tuple([(await site.find(each)).vdi for each in chain])
     seen = Sighting(DOMAIN, name, uuid, **facts)
-    seen.add(Device("vda", ids, ids[:1], gap))
+    seen.add(Device("vda", ids, ids[:1], gap, missing=missing))
     return seen
 
 
@@ -131,8 +132,8 @@ async def test_a_missing_base_returns_only_as_its_other_vm_knew_it(tmp_path, sur
         if named_by == "definition":
             await site.write("web.qcow2", 0, bytes(4))
         await site.delete("base.raw")
-        gap = "vda: /old/base.raw cannot be read"
-        surveys["host1"].vms = [await sighting(site, "web", OTHER_UUID, "web.qcow2", gap=gap)]
+        lack = {"gap": "vda: it has 9 more such files", "missing": ("/old/base.raw",)}
+        surveys["host1"].vms = [await sighting(site, "web", OTHER_UUID, "web.qcow2", **lack)]
         with pytest.raises(VdiExistsError, match=r"VM web uses base\.raw, which is missing"):
             await restore(site.client, repository, "db")
         await snapshots.create(site.client, "web.qcow2", "night")
@@ -218,3 +219,63 @@ async def test_a_refused_definition_is_not_called_missing(tmp_path):
         await site.client.catalog.vdis.update(state.id, lambda old: replace(old, mode=0o644))
         with pytest.raises(UsageError, match=r"mode 644.*chmod 600"):
             await read_archive(site.client, "db")
+
+
+@in_soak
+async def test_a_half_restored_proxmox_guest_is_not_taken_for_another(tmp_path):
+    name = "images/100/vm-100-disk-0.raw"
+    async with site_with(tmp_path, ()) as (site, repository), one_node() as new:
+        for cluster in (site, new):
+            for folder in ("images", "images/100"):
+                await cluster.client.catalog.entries.create(folder, 0o755)
+        await site.create(name, 4096, 1)
+        await save(site, Archive("qemu-server", "100", CONFIG))
+        await back_up(site, repository, "monday", [name], vm="100", uuid="")
+        await restore(new.client, repository, "100")
+        # An interrupted restore lacks the state disk, which comes last.
+        await vdis.delete(new.client, state_disks.name_of("100"), keep_s=0, with_snapshots=True)
+        await site.write(name, 0, b"2")
+        await back_up(site, repository, "tuesday", [name], vm="100", uuid="")
+        await restore(new.client, repository, "100", overwrite=True)
+        assert await new.read(name, 0, 1) == b"2"
+
+        # A disk that no restore has written may be that of a later guest on an unknown host.
+        await vdis.delete(new.client, state_disks.name_of("100"), keep_s=0, with_snapshots=True)
+        await new.rename(name, "aside.raw")
+        await new.create(name, 4096, 1)
+        with pytest.raises(VdiExistsError, match="the VM 100 uses"):
+            await restore(new.client, repository, "100", overwrite=True)
+
+
+@in_soak
+async def test_a_vm_whose_only_disk_is_missing_does_not_get_that_of_another(tmp_path, surveys):
+    async with linked_clones(tmp_path, surveys) as (site, repository):
+        for name in (*DISKS, "web.qcow2"):
+            await site.delete(name)
+
+        async def lacking(name, uuid, disk):
+            return await sighting(
+                site, name, uuid, gap="vda: unreadable", missing=(f"/old/{disk}",)
+            )
+
+        own = await lacking("db", UUID, "db.qcow2")
+        surveys["host1"].vms = [own, await lacking("web", OTHER_UUID, "db.qcow2")]
+        with pytest.raises(VdiExistsError, match=r"VM web uses db\.qcow2, which is missing"):
+            await restore(site.client, repository, "db")
+        # If the hosts outlive the cluster, one of the VMs on a template must be the first.
+        surveys["host1"].vms = [own, await lacking("web", OTHER_UUID, "base.raw")]
+        await restore(site.client, repository, "db")
+
+
+@in_soak
+async def test_a_refusal_tells_how_to_get_rid_of_an_undefined_vm(tmp_path, surveys):
+    async with linked_clones(tmp_path, surveys) as (site, repository):
+        ids = tuple([(await site.find(name)).vdi for name in ("web.qcow2", "base.raw")])
+        vm_set = VmSet(ids[:1], "web", OTHER_UUID, "host1", left_out=ids[1:], shared=ids[1:])
+        await site.snapshot("web.qcow2", "night", {VM_SET: vm_set.encode()})
+        surveys["host1"].vms.clear()
+        await site.write("base.raw", 0, b"2")
+        with pytest.raises(VdiExistsError, match=r"No host has web defined.*delete web\.qcow2"):
+            await restore(site.client, repository, "db", overwrite=True)
+        await site.delete("web.qcow2")
+        await restore(site.client, repository, "db", overwrite=True)

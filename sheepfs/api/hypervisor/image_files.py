@@ -37,6 +37,8 @@ class Parts:
     """Why those disks are not the whole device."""
     has_failed: bool = False
     """A file could not be read, so the device may have more disks in the cluster."""
+    missing: list[str] = field(default_factory=list)
+    """See `Device.missing`."""
 
     def device(self, name: str) -> Device:
         """Return the device that these parts make."""
@@ -44,7 +46,8 @@ class Parts:
         if more := reasons[_MAX_REASONS:]:
             reasons[_MAX_REASONS:] = [f"it has {len(more)} more such files"]
         gap = printable(f"{name}: {'; '.join(reasons)}") if reasons else ""
-        return Device(name, ids, tuple(vdi for vdi in ids if vdi in self.written), gap)
+        written = tuple(vdi for vdi in ids if vdi in self.written)
+        return Device(name, ids, written, gap, missing=tuple(self.missing))
 
 
 class ImageFiles:
@@ -117,6 +120,8 @@ class ImageFiles:
         except OSError as error:
             parts.reasons.append(f"{path} cannot be read: {error.strerror}")
             parts.has_failed = True
+            if isinstance(error, FileNotFoundError):
+                parts.missing.append(os.path.realpath(path))
 
     def _add_data_file(self, parts: Parts, link: Link, image: str, is_written: bool) -> None:
         try:

@@ -24,12 +24,15 @@ class Device:
     """What a backup of `disks` would lack, as a sentence that names the device and the file."""
     is_excluded: bool = False
     """The administrator has said that it needs no backup."""
+    missing: tuple[str, ...] = ()
+    """The real paths of the files that it needs, but that do not exist."""
 
     @classmethod
     def parse(cls, raw: Mapping[str, Any]) -> Self:
         """Parse a part of a host's answer. Raises what `MALFORMED` lists."""
         disks, written = _ids(raw["disks"]), _ids(raw["written"])
-        return cls(str(raw["name"]), disks, written, str(raw["gap"]), bool(raw["is_excluded"]))
+        name, gap, missing = str(raw["name"]), str(raw["gap"]), map(str, raw.get("missing", ()))
+        return cls(name, disks, written, gap, bool(raw["is_excluded"]), tuple(missing))
 
 
 @dataclass(slots=True)

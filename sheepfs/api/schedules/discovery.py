@@ -9,7 +9,7 @@ Source: docs/internals/finding-vms.md.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -85,6 +85,8 @@ class Found:
     """The other hosts that have a service, hold a disk or last had a VM; and why they did not."""
     outside: Sequence[Vm] = ()
     """The VMs that hosts report, but that have no disk in the cluster."""
+    restored: Collection[int] = ()
+    """The ids of the disks that a restore has written."""
 
 
 async def find_vms(client: Client) -> list[Vm]:
@@ -116,7 +118,7 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
     hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
     silent = {host: finder.silence(host) for host in sorted(hosts)}
-    return Found(vms, finder.last, answered, silent, finder.outside)
+    return Found(vms, finder.last, answered, silent, finder.outside, restored)
 
 
 def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:

@@ -6,7 +6,6 @@ Source: docs/reference/backup-rules.md.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -87,9 +86,8 @@ class Bystanders:
         self, name: str, its: Sequence[VdiInfo], mounts: Collection[str]
     ) -> list[str]:
         """Judge what depends on one disk, given its overlays. Return warnings."""
-        for vm in self._census.others if name in self._changes.created else ():
-            # A definition can name a missing file too, not only a header.
-            is_unseen = _lacks(vm, name, mounts) and not any(each in vm.disks for each in its)
+        for vm in self._waiting_for(name, mounts):
+            is_unseen = not any(each in vm.disks for each in its)
             if is_unseen and not await self._expects(vm.disks, name):
                 raise self._refusal(name, [vm])
         return [
@@ -97,6 +95,17 @@ class Bystanders:
             for overlay in its
             if overlay.name not in self._changes.points and not await self._expects([overlay], name)
         ]
+
+    def _waiting_for(self, name: str, mounts: Collection[str]) -> list[Vm]:
+        """Return the other VMs whose hosts miss a file that this restore creates."""
+        if name not in self._changes.created:
+            return []
+        vms = list(self._census.others)
+        # If the hosts have outlived the cluster, one of the VMs that share a disk must come first.
+        if name not in self._changes.shared:
+            vms += self._census.without_disks()
+        paths = {f"{mount}/{name}" for mount in mounts}
+        return [vm for vm in vms if any(paths.intersection(each.missing) for each in vm.devices)]
 
     def _undescribed(self) -> list[VdiInfo]:
         """Return the disks whose headers may name something that no host has told of."""
@@ -164,10 +173,14 @@ class Bystanders:
                 remedy += (
                     f", or stop all its VMs and first put it back for all: {alone} --overwrite"
                 )
-        return VdiExistsError(f"{why}. Nothing was changed: {remedy}")
+        hints = "".join(map(self._hint_if_undefined, users))
+        return VdiExistsError(f"{why}. Nothing was changed: {remedy}{hints}")
 
-
-def _lacks(vm: Vm, name: str, mounts: Collection[str]) -> bool:
-    """Return whether a VM needs a missing disk. Its host tells that only in the text of a gap."""
-    paths = [rf"{re.escape(mount)}/{re.escape(name)}(?![\w./-])" for mount in mounts]
-    return any(re.search(path, device.gap) for path in paths for device in vm.devices)
+    def _hint_if_undefined(self, vm: Vm) -> str:
+        """An undefined VM is remembered for as long as it has disks, so say which to delete."""
+        own = [disk.name for disk in vm.disks if disk.id not in vm.shared]
+        if vm.is_reported or vm.unsaved or vm.host not in self._census.found.answered:
+            return ""
+        if not own or any(name in self._changes.points for name in own):
+            return ""
+        return f". No host has {vm.name} defined now: if it is gone for good, delete {some_of(own)}"

@@ -41,6 +41,8 @@ class Census:
         def is_own(vm: Vm) -> bool:
             if uuid and vm.uuid == uuid:
                 return True
+            if vm.name == name and _is_half_restored(vm, found):
+                return True
             # A VMID passes to later guests, so a name decides only where nothing else can.
             return vm.name == name and (not vm.uuid or vm.uuid in uuids or not (uuid or archive))
 
@@ -50,6 +52,12 @@ class Census:
     def users_of(self, vdi: int) -> list[Vm]:
         """Return the other VMs that read or write a disk, running or not."""
         return [vm for vm in self.others if any(disk.id == vdi for disk in vm.disks)]
+
+    def without_disks(self) -> list[Vm]:
+        """Return the other VMs that hosts report, but that have no disk in the cluster."""
+        return [
+            vm for vm in self.found.outside if vm.name != self.name and vm.uuid not in self.uuids
+        ]
 
     def is_written_by_own(self, vdi: int) -> bool:
         """Return whether the VM, as it is now, writes to a disk."""
@@ -96,6 +104,15 @@ class Census:
                 why = f", and {self.found.silent[host]}" if host in self.found.silent else ""
                 hosts[host] = f"{vm.name} may be running on {host}: {disk.name} is open there{why}"
         return hosts
+
+
+def _is_half_restored(vm: Vm, found: Found) -> bool:
+    """Return whether a Proxmox guest is only a folder of restored disks, with a made-up UUID.
+
+    An interrupted restore leaves that, because the state disk comes last.
+    """
+    is_unknown = vm.name.isdecimal() and not (vm.is_reported or vm.state)
+    return is_unknown and all(disk.id in found.restored for disk in vm.disks)
 
 
 def _uuid_in(archive: Archive) -> str:
