@@ -10,7 +10,7 @@ from e2e.soak import in_soak, slow
 from fakes.one_node import one_node
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.hypervisor.sightings import DOMAIN, PROXMOX, Device, Sighting, Survey
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, ArchiveError
+from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, ArchiveError, SavedDisk
 from sheepfs.api.schedules import host_requests, state_disks
 from sheepfs.api.vms import comparing, single_disks
 from sheepfs.api.vms.defining import define, read_archive
@@ -279,3 +279,40 @@ async def test_a_refusal_tells_how_to_get_rid_of_an_undefined_vm(tmp_path, surve
             await restore(site.client, repository, "db", overwrite=True)
         await site.delete("web.qcow2")
         await restore(site.client, repository, "db", overwrite=True)
+
+
+@in_soak
+async def test_a_second_definition_of_another_vm_counts_too(tmp_path, surveys):
+    async with linked_clones(tmp_path, surveys) as (site, repository):
+        await site.create("web.raw", 4096, 1)
+        surveys["host1"].vms = [await sighting(site, "web", OTHER_UUID, "web.raw", last_run=1.0)]
+        second = await sighting(site, "web", OTHER_UUID, "web.qcow2", "base.raw")
+        surveys["host2"] = Survey([second])
+        await site.write("base.raw", 0, b"2")
+        with pytest.raises(VdiExistsError, match=r"web \(as defined on host2\) uses base\.raw"):
+            await restore(site.client, repository, "db", overwrite=True)
+
+
+@in_soak
+async def test_a_proxmox_guest_gets_no_twin_and_no_disk_of_another(tmp_path, host, surveys):
+    name = "images/100/vm-100-disk-0.raw"
+    async with site_with(tmp_path, ["other.raw"]) as (site, repository):
+        for folder in ("images", "images/100"):
+            await site.client.catalog.entries.create(folder, 0o755)
+        await site.create(name, 4096, 1)
+        vdi, other = (await site.find(name)).vdi, (await site.find("other.raw")).vdi
+        await save(site, Archive("qemu-server", "100", CONFIG, disks={name: SavedDisk(vdi, name)}))
+        await back_up(site, repository, "night", [name], vm="100", uuid="")
+
+        # Since release 0.6, the guest 200 is known by its VMID, and not by its UUID.
+        await site.snapshot("other.raw", "night", {VM_SET: VmSet((other,), "200").encode()})
+        guest = Sighting(PROXMOX, "200", is_running=True, guest_uuid=UUID[:-1] + "3")
+        guest.add(Device("scsi0", (other,), (other,)))
+        surveys["host2"] = Survey([guest])
+        with pytest.raises(UsageError, match="200 has the same UUID, and is running on host2"):
+            await define(site.client, "100")
+
+        guest.is_running, guest.guest_uuid = False, OTHER_UUID
+        guest.add(Device("scsi1", (vdi,), (vdi,)))
+        with pytest.raises(VdiExistsError, match=r"VM 200 uses .* the restored 100 would write"):
+            await restore(site.client, repository, "100")

@@ -55,6 +55,8 @@ class Vm:
     is_reported: bool = False
     """Its host has just described it. Otherwise it is known by its last set, or by names."""
     is_running: bool = False
+    guest_uuid: str = ""
+    """See `Sighting.guest_uuid`. Unlike `uuid`, two guests can have the same."""
 
     @property
     def key(self) -> str:
@@ -87,6 +89,8 @@ class Found:
     """The VMs that hosts report, but that have no disk in the cluster."""
     restored: Collection[int] = ()
     """The ids of the disks that a restore has written."""
+    second_definitions: Sequence[Vm] = ()
+    """Domains as their other hosts define them, with the disks that only this definition names."""
 
 
 async def find_vms(client: Client) -> list[Vm]:
@@ -118,7 +122,7 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
     hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
     silent = {host: finder.silence(host) for host in sorted(hosts)}
-    return Found(vms, finder.last, answered, silent, finder.outside, restored)
+    return Found(vms, finder.last, answered, silent, finder.outside, restored, finder.seconds)
 
 
 def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:
@@ -154,6 +158,8 @@ class Finder:
     ) -> None:
         self.vms: dict[str, Vm] = {}
         self.outside: list[Vm] = []
+        self.seconds: list[Vm] = []
+        """See `Found.second_definitions`."""
         self.last = last
         self._disks = {disk.id: disk for disk in disks if is_data_disk(disk.name, disk.record)}
         self._states = states
@@ -245,6 +251,9 @@ class Finder:
                 vm = replace(vm, devices=(*vm.devices, *_devices_of(former)))
                 ids += self._former_disks(uuid)
             self.add(vm, ids)
+            for host, other in hosts.items():
+                if more := self._existing({*other.written, *other.read}.difference(ids)):
+                    self.seconds.append(_described(Vm(other.name, uuid, host, tuple(more)), other))
 
     def _choose(self, uuid: str, hosts: Mapping[str, Sighting]) -> tuple[Vm, Sighting]:
         """Choose among a domain's hosts. Only the one where it ran last has its current state."""
@@ -336,8 +345,13 @@ class Finder:
 
 def _described(vm: Vm, seen: Sighting) -> Vm:
     """Return a VM with what its host has told."""
-    devices = tuple(seen.all_devices())
-    return replace(vm, devices=devices, is_reported=not vm.unsaved, is_running=seen.is_running)
+    return replace(
+        vm,
+        devices=tuple(seen.all_devices()),
+        is_reported=not vm.unsaved,
+        is_running=seen.is_running,
+        guest_uuid=seen.guest_uuid,
+    )
 
 
 def _devices_of(former: VmSet) -> tuple[Device, ...]:

@@ -46,7 +46,9 @@ class Census:
             # A VMID passes to later guests, so a name decides only where nothing else can.
             return vm.name == name and (not vm.uuid or vm.uuid in uuids or not (uuid or archive))
 
-        own, others = filter(is_own, found.vms), filterfalse(is_own, found.vms)
+        own = filter(is_own, found.vms)
+        # Any host that has a definition can start it, so each one counts.
+        others = filterfalse(is_own, (*found.vms, *found.second_definitions))
         return cls(found, name, uuids, tuple(own), tuple(others))
 
     def users_of(self, vdi: int) -> list[Vm]:
@@ -66,10 +68,13 @@ class Census:
     def called(self, vms: Collection[Vm]) -> list[str]:
         """Return other VMs' names, with a UUID where `vm list` shows one."""
         names = [vm.name for vm in self.found.vms]
-        return [
-            f"{vm.name} ({vm.uuid})" if vm.uuid and names.count(vm.name) > 1 else vm.name
-            for vm in vms
-        ]
+
+        def label(vm: Vm) -> str:
+            if vm in self.found.second_definitions:
+                return f"{vm.name} (as defined on {vm.host})"
+            return f"{vm.name} ({vm.uuid})" if vm.uuid and names.count(vm.name) > 1 else vm.name
+
+        return [label(vm) for vm in vms]
 
     def doubts(self) -> list[str]:
         """Return a warning if the VM's last host cannot tell whether it still runs there."""
@@ -81,7 +86,7 @@ class Census:
 
     def twins(self) -> list[Vm]:
         """Return the other guests with its UUID, which Proxmox VE allows under other VMIDs."""
-        return [vm for vm in self.others if vm.uuid in self.uuids]
+        return [vm for vm in self.others if self.uuids & {vm.uuid, vm.guest_uuid}]
 
     def running_on(self) -> dict[str, str]:
         """Return the hosts on which the VM runs or may run, each with a sentence that says so."""
@@ -120,9 +125,10 @@ def _uuid_in(archive: Archive) -> str:
 
 
 def written_sources(archive: Archive) -> set[str]:
-    """Return the sources that a saved domain writes to, and expects no other VM to use."""
+    """Return the sources that a saved VM writes to, and expects no other VM to use."""
     if archive.kind != LIBVIRT:
-        return set()
+        # The volumes of a template begin with `base-`.
+        return {name for name in archive.disks if f"/vm-{archive.name}-" in name}
     return {
         domain_xml.source_of(disk)
         for disk in vm_archive.parse_domain(archive.definition).iterfind("devices/disk")
