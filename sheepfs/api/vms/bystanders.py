@@ -18,7 +18,7 @@ from sheepfs.api.schedules.discovery import Vm
 from sheepfs.api.text import command, some_of
 from sheepfs.api.transfer.access import Access, image_info
 from sheepfs.api.vms import overlays, saved
-from sheepfs.api.vms.census import Census
+from sheepfs.api.vms.census import Census, written_sources
 from sheepfs.core.errors import VdiExistsError
 
 _COPY = "restore a copy with --name"
@@ -72,8 +72,10 @@ class Bystanders:
         names = {*self._disks, *changes.points}
         by_base = await overlays.read(self._access, self._undescribed(), names, mounts)
         warnings = []
+        private = _written_names(archive).difference(changes.shared)
         for name in touched:
-            warnings += await self._check_overlays(name, overlays.above(by_base, name), mounts)
+            waiting = self._waiting_for(name, mounts, is_private=name in private)
+            warnings += await self._check_overlays(name, overlays.above(by_base, name), waiting)
         if changes.replaced:
             warnings += [
                 f"the VMs of {host} are unknown, so check that none of them uses"
@@ -83,10 +85,11 @@ class Bystanders:
         return warnings
 
     async def _check_overlays(
-        self, name: str, its: Sequence[VdiInfo], mounts: Collection[str]
+        self, name: str, its: Sequence[VdiInfo], waiting: Sequence[Vm]
     ) -> list[str]:
-        """Judge what depends on one disk, given its overlays. Return warnings."""
-        for vm in self._waiting_for(name, mounts):
+        """Judge a disk's overlays, and the VMs that miss it. Return warnings."""
+        for vm in waiting:
+            # A definition can name a missing file too, not only a header.
             is_unseen = not any(each in vm.disks for each in its)
             if is_unseen and not await self._expects(vm.disks, name):
                 raise self._refusal(name, [vm])
@@ -96,13 +99,13 @@ class Bystanders:
             if overlay.name not in self._changes.points and not await self._expects([overlay], name)
         ]
 
-    def _waiting_for(self, name: str, mounts: Collection[str]) -> list[Vm]:
+    def _waiting_for(self, name: str, mounts: Collection[str], *, is_private: bool) -> list[Vm]:
         """Return the other VMs whose hosts miss a file that this restore creates."""
         if name not in self._changes.created:
             return []
         vms = list(self._census.others)
         # If the hosts have outlived the cluster, one of the VMs that share a disk must come first.
-        if name not in self._changes.shared:
+        if is_private:
             vms += self._census.without_disks()
         paths = {f"{mount}/{name}" for mount in mounts}
         return [vm for vm in vms if any(paths.intersection(each.missing) for each in vm.devices)]
@@ -184,3 +187,11 @@ class Bystanders:
         if not own or any(name in self._changes.points for name in own):
             return ""
         return f". No host has {vm.name} defined now: if it is gone for good, delete {some_of(own)}"
+
+
+def _written_names(archive: Archive | None) -> set[str]:
+    """Return the names of the disks that a saved VM writes to, and expects to have for itself."""
+    if archive is None:
+        return set()
+    written = written_sources(archive)
+    return {disk.name for source, disk in archive.disks.items() if source in written}
