@@ -201,6 +201,20 @@ async def test_a_vm_that_runs_elsewhere_gets_no_twin(tmp_path, host, surveys):
             await define(site.client, "100")
 
 
+@in_soak
+async def test_a_cd_image_that_others_use_stays_as_it_is_now(tmp_path, surveys):
+    async with site_with(tmp_path, ["db.raw", "tools.iso"]) as (site, repository):
+        media = {"/old/tools.iso": SavedDisk((await site.find("tools.iso")).vdi, "tools.iso")}
+        await save(site, Archive(LIBVIRT, "db", domain(), cluster=site.cluster, media=media))
+        await back_up(site, repository, "night", ["db.raw", "tools.iso"])
+        surveys["host1"].vms.append(await sighting(site, "web", OTHER_UUID, "tools.iso"))
+        for name in "db.raw", "tools.iso":
+            await site.write(name, 0, b"new")
+        done = await restore(site.client, repository, "db", overwrite=True)
+        assert (done.disks, await site.read("tools.iso", 0, 3)) == (("db.raw",), b"new")
+        assert "tools.iso differs" in done.warnings[0]
+
+
 async def test_a_refused_definition_is_not_called_missing(tmp_path):
     async with site_with(tmp_path, DISKS) as (site, repository):
         await save_domain(site, DISKS, "")

@@ -155,6 +155,11 @@ async def _archive_in(repository: Repository, state: Point, backup: VmBackup) ->
     return archive
 
 
+def _media_of(archive: Archive | None) -> set[str]:
+    """Return the names of a saved domain's CD images and kernels."""
+    return {disk.name for disk in archive.media.values()} if archive else set()
+
+
 class _Run:
     """Writes one VM's disks.
 
@@ -208,6 +213,12 @@ class _Run:
                 self.unchanged.append(name)
         replaced = {name: disk for name, disk in existing.items() if name not in self.unchanged}
         vms = Census.of(await census.search(self._client), backup.name, backup.uuid, archive)
+        # An installer's image that was updated since must not stop the restore of each VM.
+        for name in _media_of(archive).intersection(replaced):
+            if vms.users_of(replaced[name].vdi):
+                self._warn(f"{name} differs from this backup, and stays so: other VMs use it too")
+                del replaced[name], existing[name], wanted[name]
+        self._points = list(wanted.values())
         await self._check_vmid(backup, archive, vms, bool(replaced))
         changes = Changes(
             wanted,

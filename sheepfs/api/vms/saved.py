@@ -263,6 +263,12 @@ async def choose(repository: Repository, text: str, at: str | None) -> tuple[Sav
             raise DamagedError(f"{error}. It may be hidden, because {unreadable[-1]}") from error
         raise
     listing = command("sheepctl vm list", repository.name, text)
+    if others and all(text in [backup.id for backup in each.backups] for each in (vm, *others)):
+        # Release 0.6 gave one id to the VMs that it snapshotted with a shared disk.
+        raise UsageError(
+            f"{text} is a backup of several VMs ({some_of([each.name for each in (vm, *others)])})."
+            f" Give the name of one, and --at with the time from {listing}"
+        )
     if others:
         raise UsageError(
             f"{repository.name} has several VMs called {text}. Give one of"
