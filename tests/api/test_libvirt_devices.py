@@ -119,7 +119,7 @@ def domain(devices="", boot="", more=""):
 
 def read(xml):
     files, vm = ImageFiles(cluster()), Sighting(DOMAIN, "db", UUID)
-    found = Domain("db", UUID, xml, False, [parse_domain(xml)], {"pool": os.getcwd()})
+    found = Domain.of([parse_domain(xml)], xml, False, {"pool": os.getcwd()})
     archive = Archive.decode(libvirt_devices.read(files, found, "logs", vm)("cluster"))
     return vm, archive, (names(files, vm.written), names(files, vm.read))
 

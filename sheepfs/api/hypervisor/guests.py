@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequen
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 from xml.etree import ElementTree
 
 import trio
@@ -46,10 +47,26 @@ class Domain:
     xml: str = field(repr=False)
     """Its definition, with passwords."""
     is_running: bool
-    definitions: Sequence[ElementTree.Element]
-    """The one that it runs with, if it runs, and then that of its next start."""
+    disks: Sequence[ElementTree.Element]
+    """The disks of `definitions`, without CD and floppy drives."""
     pools: Mapping[str, str]
     """The directory of each storage pool."""
+    definitions: Sequence[ElementTree.Element] = ()
+    """The one that it runs with, if it runs, and then that of its next start."""
+
+    @classmethod
+    def of(
+        cls,
+        definitions: Sequence[ElementTree.Element],
+        xml: str,
+        is_running: bool,
+        pools: Mapping[str, str],
+    ) -> Self:
+        """Return the domain with these definitions, of which there is at least one."""
+        name, uuid = (definitions[-1].findtext(tag, "") for tag in ("name", "uuid"))
+        drives = (disk for each in definitions for disk in each.iterfind("devices/disk"))
+        disks = [disk for disk in drives if disk.get("device") not in ("cdrom", "floppy")]
+        return cls(name, uuid, xml, is_running, disks, pools, definitions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,9 +134,9 @@ class Hypervisor:
         found, folders = [], dict[str, str]()
         for text in re.split(r"^(?=<domain[ >])", said, flags=re.MULTILINE)[1:]:
             defined = _parsed(text)
-            name, uuid = defined.findtext("name", ""), defined.findtext("uuid", "")
+            uuid = defined.findtext("uuid", "")
             both = [live[uuid], defined] if uuid in live else [defined]
-            found.append(Domain(name, uuid, text.strip() + "\n", uuid in live, both, folders))
+            found.append(Domain.of(both, text.strip() + "\n", uuid in live, folders))
         if len(found) < len(uuids) or len(live) < len(running & uuids):
             await self._virsh("list --uuid")  # Either a domain has just gone, or libvirt has.
         definitions = (definition for each in found for definition in each.definitions)

@@ -31,7 +31,7 @@ def domains(only: Collection[str] | None) -> list[Domain]:
     for uuid in sorted({*live, *defined} - {""}):
         both = [each[uuid] for each in (live, defined) if uuid in each]
         if only is None or uuid in only:
-            found.append(Domain(both[0].findtext("name", ""), uuid, "", uuid in live, both, pools))
+            found.append(Domain.of(both, "", uuid in live, pools))
     return found
 
 

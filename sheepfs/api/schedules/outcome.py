@@ -74,8 +74,7 @@ class Outcome:
     older: tuple[str, float] | None = None
     tend_by: float | None = None
     too_large: str | None = None
-    gaps: Gaps | None = None
-    """For these six, None means that this attempt has not looked."""
+    """For these five, None means that this attempt has not looked."""
     passed_over: dict[str, str] = field(default_factory=dict)
     """On a standby, by disk: why its newest point was not applied."""
     clock: str = ""
@@ -87,6 +86,8 @@ class Outcome:
     """The latest run has left out work that an earlier one was still doing."""
     codes: dict[str, str] = field(default_factory=dict)
     """The `ErrorCode` of each step that has raised a `SheepError`."""
+    gaps: Gaps | None = None
+    """None if this attempt has not looked."""
 
     def may_start(self, work: Hashable) -> bool:
         """Return whether no run has reserved this; otherwise it is made up for later."""

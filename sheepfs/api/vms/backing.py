@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from sheepfs.api.hypervisor import image_links
-from sheepfs.api.hypervisor.image_links import BACKING, QCOW_HEADER
+from sheepfs.api.hypervisor.image_links import BACKING, DATA, QCOW_HEADER, RAW, Link
 from sheepfs.api.hypervisor.image_links import HEAD_BYTES as HEAD_BYTES
 from sheepfs.core.errors import UsageError
 
@@ -22,8 +22,21 @@ def backing_file(head: bytes) -> str:
     Raises:
         UsageError: the header is damaged.
     """
-    links = image_links.links(head, "qcow2") if image_links.guess_format(head) == "qcow2" else []
-    return next((link.name for link in links if link.role == BACKING), "")
+    return next((link.name for link in _links(head) if link.role == BACKING), "")
+
+
+def has_data_file(head: bytes) -> bool:
+    """Return whether a qcow2 image keeps its data in another file."""
+    return any(link.role == DATA for link in _links(head))
+
+
+def is_backed_by_raw(head: bytes) -> bool:
+    """Return whether an overlay declares its backing file raw, so that the chain ends there."""
+    return any((link.role, link.format) == (BACKING, RAW) for link in _links(head))
+
+
+def _links(head: bytes) -> list[Link]:
+    return image_links.links(head, "qcow2") if image_links.guess_format(head) == "qcow2" else []
 
 
 def with_backing_file(head: bytes, name: str) -> bytes:
