@@ -19,7 +19,7 @@ from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import COMMAND_S, DISKS, FILES, QEMU_USER, Hypervisor
 from e2e.mounted_cluster import Mounted, missing_for_mount, run
 from e2e.partition import HostsCluster
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.tpm import missing_for_tpm
 from sheepctl.quickstart.processes import wait_for
 
@@ -113,7 +113,7 @@ def fill(disk):
         file.write(os.urandom(120 << 20))
 
 
-@slow
+@in_soak
 def test_two_commands_bring_back_a_vm_whose_site_was_lost_during_a_backup(tmp_path):
     needs = missing_for_mount, partition.missing, missing_for_guest, missing_for_tpm
     for missing in (*needs, hypervisor.missing):
