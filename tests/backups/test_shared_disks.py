@@ -14,7 +14,7 @@ from api.scheduling import add
 
 from backups.in_memory import BLOCK
 from backups.two_sites import disks_of, target_in_memory
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak
 from fakes.one_node import one_node
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import sending
@@ -26,7 +26,7 @@ from sheepfs.api.schedules import grouping, manage, running
 from sheepfs.api.vms import listing, saved
 from sheepfs.core.errors import NoSpaceError
 
-pytestmark = slow
+pytestmark = in_soak
 DAY = 86400
 RUNS = 8
 OUTSIDE = "vdz: /dev/sdb is not a disk of this cluster"
@@ -139,7 +139,7 @@ class Shop:
             assert all(OUTSIDE in backup.uncovered for backup in backups)
 
 
-@pytest.mark.parametrize("seed", always_or_at_full_length([1], range(2, 201)))
+@pytest.mark.parametrize("seed", always_or_at_full_length(range(1, 6), range(6, 201)))
 async def test_each_vm_keeps_whole_backups_whatever_it_shares(seed, monkeypatch):
     rng = random.Random(seed)
     with target_in_memory() as target:

@@ -139,7 +139,7 @@ def test_an_errno_has_exactly_one_class(name):
 
 
 @pytest.mark.parametrize(
-    "name", always_or_in_soak(["ENOSPC", "EIO"], ["EMFILE", "EDQUOT", "ENFILE", "EROFS"])
+    "name", always_or_in_soak(["ENOSPC", "EMFILE", "EIO"], ["EDQUOT", "ENFILE", "EROFS"])
 )
 async def test_each_call_may_fail(name):
     peer = started(twin(disk := await crashed()))

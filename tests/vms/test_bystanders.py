@@ -89,7 +89,7 @@ async def test_a_shared_base_is_skipped_if_it_is_equal_and_never_changed(tmp_pat
         assert not await comparing.equals(site, repository, base, point)
         await site.write("db.qcow2", 1000, b"2")
         for overwrite in (False, True):
-            with pytest.raises(VdiExistsError, match=r"VM web uses base\.raw.*--name"):
+            with pytest.raises(VdiExistsError, match=r"VM web uses base\.raw.*--name.*--force"):
                 await restore(site.client, repository, "db", overwrite=overwrite)
         assert await site.read("db.qcow2", 1000, 1) == b"2"
 

@@ -210,7 +210,7 @@ def findings_of_gaps(status: Status) -> Iterator[Finding]:
         remedy = (
             "sheepctl vm list shows what each VM lacks. Keep that data on disks of the cluster, and"
             " let the schedule's patterns match them. If a device needs no backup by this schedule,"
-            " exclude it in the VM's definition"
+            " exclude it in the VM's definition. The schedule's next run then ends this warning"
         )
         amounts = {"vms": run.gap_count}
         yield finding("vm-not-covered", name, text, remedy, run.gap_digest, amounts=amounts)

@@ -172,9 +172,11 @@ class Bystanders:
         else:
             why = f"{who} {name}, which differs from this backup or is damaged"
             vdi = self._disks[name].id
-            if name in changes.shared and all(vdi in vm.written for vm in users):
+            if name in changes.shared:
+                force = "" if all(vdi in vm.written for vm in users) else " --force"
                 remedy += (
-                    f", or stop all its VMs and first put it back for all: {alone} --overwrite"
+                    ". If it is to go back for all its VMs, stop them, and first run:"
+                    f" {alone} --overwrite{force}"
                 )
         hints = "".join(map(self._hint_if_undefined, users))
         return VdiExistsError(f"{why}. Nothing was changed: {remedy}{hints}")

@@ -75,7 +75,8 @@ async def define(
             f" host, save it with `{show} --print`, edit it, and pass it with --definition FILE."
             " If you gave --snapshot, give it both times"
         ) from error
-    if own is not None and _sources(own) - _sources(domain):
+    if dropped := own is not None and _sources(own) - _sources(domain) - {""}:
+        note(f"{archive.name} no longer uses {some_of(dropped)}, nor sees what it wrote there")
         await _note_snapshots(archive)
 
 
