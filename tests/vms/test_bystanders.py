@@ -105,9 +105,7 @@ async def test_a_shared_base_is_skipped_if_it_is_equal_and_never_changed(tmp_pat
         assert not await refused("base.raw")
 
 
-async def test_an_overlay_of_no_known_vm_stops_a_restore_only_beside_a_silent_host(
-    tmp_path, surveys
-):
+async def test_an_overlay_of_no_known_vm_stops_a_restore_unless_it_is_left_over(tmp_path, surveys):
     async with linked_clones(tmp_path, surveys) as (site, repository):
         await add_overlay(site, "stray.qcow2", "/unknown/mount/db.qcow2")
         await site.write("db.qcow2", 1000, b"2")
@@ -121,6 +119,9 @@ async def test_an_overlay_of_no_known_vm_stops_a_restore_only_beside_a_silent_ho
         del surveys["host2"]
         await site.write("stray.qcow2", 0, overlay_on("db.qcow2"))
         await site.write("db.qcow2", 1000, b"2")
+        with pytest.raises(VdiExistsError, match=r"stray\.qcow2 .* a stopped VM"):
+            await restore(site.client, repository, "db", overwrite=True)
+        surveys["host1"].vms.append(await sighting(site, "db", UUID, *DISKS))
         (warning,) = (await restore(site.client, repository, "db", overwrite=True)).warnings
         assert "stray.qcow2 depends on db.qcow2" in warning
 
@@ -190,6 +191,12 @@ async def test_a_vm_that_runs_elsewhere_gets_no_twin(tmp_path, host, surveys):
         del surveys["host2"]
         async with site.held_elsewhere("moved.qcow2"):
             await check_refused("db may be running on elsewhere")
+        await site.create("new.qcow2", 4096, 1)
+        last_set = VmSet(((await site.find("moved.qcow2")).vdi,), "db", UUID, "elsewhere")
+        await site.snapshot("moved.qcow2", "later", {VM_SET: last_set.encode()})
+        async with site.held_elsewhere("new.qcow2"):
+            await check_refused("db may be running on elsewhere: new.qcow2")
+        await site.delete_snapshot(await site.find("moved.qcow2", "later"))
         assert "db.qcow2" not in site.names
         del surveys["host1"]  # A dead host holds nothing, and stops nothing.
         assert "db was last on host1" in (await restore(site.client, repository, "db")).warnings[0]
@@ -199,6 +206,15 @@ async def test_a_vm_that_runs_elsewhere_gets_no_twin(tmp_path, host, surveys):
         surveys["host2"] = Survey([guest])
         with pytest.raises(UsageError, match="100 is running on host2"):
             await define(site.client, "100")
+
+
+@in_soak
+async def test_a_disk_that_an_older_definition_lacks_is_named(tmp_path):
+    async with site_with(tmp_path, DISKS) as (site, repository):
+        await save_domain(site, ["base.raw"], disk_xml("/old/base.raw"))
+        await back_up(site, repository, "night", DISKS, has_old_state=True)
+        warnings = (await restore(site.client, repository, "db")).warnings
+        assert "the definition is older than db.qcow2" in warnings[1]
 
 
 @in_soak

@@ -33,6 +33,7 @@ from sheepfs.api.schedules.lanes import Lanes
 from sheepfs.api.schedules.leases import Claim
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.api.text import some_of
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.vm_sets import VmSet, is_state_disk
@@ -53,21 +54,37 @@ async def save_states(client: Client, vms: Sequence[Vm]) -> dict[str, Vm]:
     for vm in vms:
         if vm.local_id:
             wanted[vm.host].append(Saving(vm.local_id, vm.key, max(d.copies for d in vm.disks)))
-    if not wanted:
-        return {vm.key: vm for vm in vms}
-    answers = await gather(
-        lambda host: host_requests.save_states(client, host, wanted[host]), list(wanted)
-    )
-    errors = {key: why for _, answer in answers for key, why in answer.items()}
-    states = await state_disks.among(client, await vdis.list_all(client))
-    return {
-        vm.key: replace(
-            vm,
-            state=states.get(state_disks.name_of(vm.key)),
-            unsaved=errors.get(vm.key, vm.unsaved),
+    if wanted:
+        answers = await gather(
+            lambda host: host_requests.save_states(client, host, wanted[host]), list(wanted)
         )
-        for vm in vms
-    }
+        errors = {key: why for _, answer in answers for key, why in answer.items()}
+        states = await state_disks.among(client, await vdis.list_all(client))
+        vms = [
+            replace(
+                vm,
+                state=states.get(state_disks.name_of(vm.key)),
+                unsaved=errors.get(vm.key, vm.unsaved),
+            )
+            for vm in vms
+        ]
+    saved = {vm.key: vm for vm in vms}
+    with trio.move_on_after(HOST_S):
+        for vm in vms:
+            saved[vm.key] = await _with_unsaved_disks(client, vm)
+    return saved
+
+
+async def _with_unsaved_disks(client: Client, vm: Vm) -> Vm:
+    """Name the disks that a VM has got since its definition was last saved."""
+    if vm.unsaved and vm.state:
+        with suppress(SheepError):
+            archive = await state_disks.read(client, vm.state)
+            ids = {disk.id for disk in archive.disks.values()}
+            names = [disk.name for disk in vm.disks if disk.id not in ids]
+            if new := state_disks.not_in(archive, names):
+                return replace(vm, unsaved=f"that lacks {some_of(new)}; {vm.unsaved}")
+    return vm
 
 
 async def rivals(client: Client, schedule: ScheduleRecord) -> list[ScheduleRecord]:

@@ -91,6 +91,8 @@ class Found:
     """The ids of the disks that a restore has written."""
     second_definitions: Sequence[Vm] = ()
     """Domains as their other hosts define them, with the disks that only this definition names."""
+    unclaimed: Sequence[VdiInfo] = ()
+    """The disks of no known VM."""
 
 
 async def find_vms(client: Client) -> list[Vm]:
@@ -122,7 +124,16 @@ async def search(client: Client, taken: Sequence[SnapshotInfo]) -> Found:
     answered = frozenset(host for host, survey in surveys.items() if not survey.error)
     hosts = {*surveys, *map(_holder, disks), *(vm.host for vm in vms)} - answered - {""}
     silent = {host: finder.silence(host) for host in sorted(hosts)}
-    return Found(vms, finder.last, answered, silent, finder.outside, restored, finder.seconds)
+    return Found(
+        vms,
+        finder.last,
+        answered,
+        silent,
+        finder.outside,
+        restored,
+        finder.seconds,
+        finder.unclaimed(),
+    )
 
 
 def last_sets(taken: Iterable[SnapshotInfo]) -> dict[int, VmSet]:

@@ -55,6 +55,14 @@ def key_of(name: str) -> str:
     return name.removeprefix(f"{STATE_FOLDER}/").removesuffix(".raw")
 
 
+def not_in(archive: Archive, disks: Collection[str]) -> list[str]:
+    """Return those of a VM's disks that an earlier definition of it does not name."""
+    if not archive.disks:  # Up to release 0.6, the archive of a Proxmox guest listed none.
+        return []
+    known = {disk.name for disk in (*archive.disks.values(), *archive.media.values())}
+    return sorted(set(disks) - known)
+
+
 def _is_private(disk: VdiInfo) -> bool:
     return disk.uid == 0 and not disk.mode & 0o077
 

@@ -20,6 +20,7 @@ from sheepfs.api.transfer.access import Access, image_info
 from sheepfs.api.vms import overlays, saved
 from sheepfs.api.vms.census import Census, written_sources
 from sheepfs.core.errors import VdiExistsError
+from sheepfs.metadata.vm_sets import VmSet
 
 _COPY = "restore a copy with --name"
 
@@ -94,7 +95,7 @@ class Bystanders:
             if is_unseen and not await self._expects(vm.disks, name):
                 raise self._refusal(name, [vm])
         return [
-            self._judge_overlay(overlay, name)
+            await self._judge_overlay(overlay, name)
             for overlay in its
             if overlay.name not in self._changes.points and not await self._expects([overlay], name)
         ]
@@ -121,7 +122,7 @@ class Bystanders:
         }
         return [disk for disk in self._disks.values() if disk.id not in described]
 
-    def _judge_overlay(self, overlay: VdiInfo, base: str) -> str:
+    async def _judge_overlay(self, overlay: VdiInfo, base: str) -> str:
         """Return the warning about an overlay that becomes invalid, if no other VM can need it."""
         if users := self._census.users_of(overlay.id):
             raise self._refusal(base, users)
@@ -136,7 +137,24 @@ class Bystanders:
                 f"{what}, and a VM on {some_of(silent)} may use it ({min(silent.values())})."
                 f" Nothing was changed. Delete the overlay if no VM needs it, or {_COPY}"
             )
+        if not await self._is_leftover(overlay, base):
+            # A host whose VMs are all stopped holds no disk, so it is not even known to be silent.
+            raise VdiExistsError(
+                f"{what}, and a stopped VM on a host without sheepfs-scheduler may use it. Nothing"
+                f" was changed. Delete the overlay if no VM needs it, or {_COPY}"
+            )
         return f"{what}, and is invalid after this restore. No known VM uses it: delete it"
+
+    async def _is_leftover(self, overlay: VdiInfo, base: str) -> bool:
+        """Return whether an overlay is invalid already, or was this VM's in some backup."""
+        if (disk := self._disks.get(base)) is None:
+            return True
+        # As after `virsh blockcommit`. The time alone is too coarse: it can be seconds ahead.
+        if self._census.is_written_by_own(disk.id) and disk.modified > overlay.created:
+            return True
+        taken = await self._access.snapshots(image_info(overlay))
+        sets = filter(None, (VmSet.of(each.attributes) for each in taken))
+        return any(each.vm_key in (*self._census.uuids, self._census.name) for each in sets)
 
     async def _expects(self, disks: Sequence[VdiInfo], name: str) -> bool:
         """Return whether a missing disk returns as it was when these disks were last backed up.

@@ -13,6 +13,7 @@ from sheepfs.api.hypervisor import proxmox_syntax, vm_archive
 from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
 from sheepfs.api.schedules import discovery
 from sheepfs.api.schedules.discovery import Found, Vm
+from sheepfs.api.schedules.proxmox_guests import holder_of
 from sheepfs.api.vms import domain_xml
 
 
@@ -102,7 +103,10 @@ class Census:
     def _holding_hosts(self, vm: Vm) -> dict[str, str]:
         """Return the hosts whose mounts hold a disk of a VM that no host has described."""
         hosts = {}
-        for disk in vm.disks:
+        # Since its last backup, it may have moved on to an overlay or a copy.
+        is_silent = vm.host in self.found.silent
+        new = [disk for disk in self.found.unclaimed if is_silent and holder_of([disk]) == vm.host]
+        for disk in (*new[:1], *vm.disks):
             host, _, rest = (disk.held_by or "").partition(":")
             is_of_others = disk.id in vm.shared and (host != vm.host or disk.id not in vm.written)
             if ":/" in rest and not is_of_others:

@@ -119,6 +119,9 @@ async def restore(
         points = [await repository.point(point) for point in backup.disks.values()]
         state = await repository.point(backup.state) if backup.state else None
         archive = await _archive_in(repository, state, backup) if state else None
+        for warning in _unused_disks(backup, archive, points):
+            warnings.append(warning)
+            note(warning)
         async with client.connected() as client, client.connect() as cluster:
             run = _Run(client, Access(cluster, exact_names=True), repository, points, warnings)
             if name is None or name == backup.name:
@@ -153,6 +156,17 @@ async def _archive_in(repository: Repository, state: Point, backup: VmBackup) ->
     if (archive.uuid or archive.name) not in (backup.uuid, backup.name):
         raise ArchiveError(f"the saved definition is that of another VM, {archive.name}")
     return archive
+
+
+def _unused_disks(backup: VmBackup, archive: Archive | None, points: Sequence[Point]) -> list[str]:
+    """Return a warning for each disk of a backup that its earlier definition does not use."""
+    if archive is None or backup.has_current_state:
+        return []
+    used = sources_in(archive, points).values()
+    return [
+        f"the definition is older than {name}, and does not use it: edit the VM before you start it"
+        for name in state_disks.not_in(archive, backup.disks.keys() - used)
+    ]
 
 
 def _media_of(archive: Archive | None) -> set[str]:

@@ -21,6 +21,8 @@ class Original:
     """What each device read, by target."""
     unknowable: frozenset
     """The targets that have changed since the VM's host last told its VMs, if it was silent."""
+    is_invisible: bool
+    """It is stopped, and its host is silent and has never told of it."""
 
     @property
     def files(self):
@@ -114,7 +116,10 @@ class Nights:
             self._told[vm.uuid] = vm.devices
         told = self._told.get(vm.uuid, {})
         unknowable = {target for target, device in vm.devices.items() if device != told.get(target)}
-        return Original(vm.name, vm.uuid, vm.host, vm.devices, vm.read(), frozenset(unknowable))
+        is_invisible = vm.uuid not in self._told and not vm.is_running
+        return Original(
+            vm.name, vm.uuid, vm.host, vm.devices, vm.read(), frozenset(unknowable), is_invisible
+        )
 
     def of_backup(self, backup):
         """Return the night that took a backup which `vm list` shows."""

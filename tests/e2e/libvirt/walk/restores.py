@@ -150,9 +150,23 @@ class Restore:
         now = self._cluster_files()
         if changed := sorted(name for name in {*files, *now} if files.get(name) != now.get(name)):
             raise FaultError("refused, but changed", ", ".join(changed))
-        if not reason:
+        if not (reason := reason or self._stray_overlay(said)):
             raise FaultError("needless refusal", said.strip())
         self._site.tell(f"  a good refusal: {reason}")
+
+    def _stray_overlay(self, said):
+        """Describe an overlay that a refusal names, and that no VM uses.
+
+        The product cannot tell it from the disk of a stopped VM on a host without a scheduler.
+        """
+        used = {path for vm in self._site.vms for path in vm.files}
+        named = [DISKS / name for name in self._cluster_files() if mentions(said, name)]
+        for path in (each for each in named if each not in used and not self._copy):
+            info = self._host.run("qemu-img", "info", "-U", "--backing-chain", path, check=False)
+            for base in filter(is_in_cluster, self._original.files - {path}):
+                if mentions(info.stdout, base.name) and mentions(said, base.name):
+                    return f"{path} is an overlay on {base}"
+        return ""
 
     def _check_no_twin(self, defined):
         if defined.returncode:

@@ -103,6 +103,9 @@ class _Walk:
         is_warned = night.warnings_about(original) or any(
             night.has_warned_of(original, target) for target in original.devices
         )
+        # A silent host is noticed by the disks that it holds, or by the VMs that it has told of.
+        if original.is_invisible:
+            return False
         return not is_warned and any(map(self._site.is_named_by_schedule, original.files))
 
     def _restore(self, backup, which):
