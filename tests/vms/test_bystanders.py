@@ -119,9 +119,12 @@ async def test_an_overlay_of_no_known_vm_stops_a_restore_unless_it_is_left_over(
         del surveys["host2"]
         await site.write("stray.qcow2", 0, overlay_on("db.qcow2"))
         await site.write("db.qcow2", 1000, b"2")
+        await add_overlay(site, "own.qcow2", "db.qcow2")
+        surveys["host1"].vms.append(await sighting(site, "db", UUID, "own.qcow2", *DISKS))
         with pytest.raises(VdiExistsError, match=r"stray\.qcow2 .* a stopped VM"):
             await restore(site.client, repository, "db", overwrite=True)
-        surveys["host1"].vms.append(await sighting(site, "db", UUID, *DISKS))
+        await site.delete("own.qcow2")  # It was committed, and so the VM writes to its base.
+        surveys["host1"].vms[-1] = await sighting(site, "db", UUID, *DISKS)
         (warning,) = (await restore(site.client, repository, "db", overwrite=True)).warnings
         assert "stray.qcow2 depends on db.qcow2" in warning
 
