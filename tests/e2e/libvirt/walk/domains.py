@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -73,6 +73,8 @@ class Device:
     layers: tuple[tuple[Path, ...], ...]
     """Its images, top first. Each is followed by its data file or its extents."""
     can_open: bool
+    declared: frozenset[Path] = field(compare=False)
+    """The backing files in its XML. QEMU opens them even if virt-clone has flattened the image."""
 
     @property
     def top(self):
@@ -122,13 +124,14 @@ class Vm:
 
     def _device(self, disk):
         top, image_format = Path(disk.find("source").get("file")), disk.find("driver").get("type")
-        layers = self._layers(top, image_format)
+        layers, below = self._layers(top, image_format), disk.findall(".//backingStore/source")
         return Device(
             target=disk.find("target").get("dev"),
             image_format=image_format,
             is_shareable=disk.find("shareable") is not None,
             layers=layers or ((top,),),
             can_open=bool(layers),
+            declared=frozenset(Path(source.get("file")) for source in below),
         )
 
     def _layers(self, top, image_format):

@@ -27,6 +27,10 @@ class FaultError(AssertionError):
         super().__init__(f"{kind}: {text}")
 
 
+def _opened_by(vm):
+    return vm.files.union(*(device.declared for device in vm.devices.values()))
+
+
 class Restore:
     """Restores one backup, defines and starts its VM, and judges each of these steps.
 
@@ -134,7 +138,7 @@ class Restore:
             return "a silent host may have VMs that read these disks"
         abandoned = [vm for vm in self._site.abandoned if vm.uuid != self._original.uuid]
         for other in [*self._others, *abandoned]:
-            for path in filter(is_in_cluster, other.files & self._original.files):
+            for path in filter(is_in_cluster, _opened_by(other) & _opened_by(self._original)):
                 if self._is_contested(path, other):
                     return f"{other} uses {path}"
         return ""
@@ -143,7 +147,7 @@ class Restore:
         """Return whether a file of two VMs is more than a template that has not changed."""
         devices = [*self._original.devices.values(), *other.devices.values()]
         is_written = any(path in device.layers[0] for device in devices)
-        return is_written or checksum(self._host, path) != self._night.checksums[path]
+        return is_written or checksum(self._host, path) != self._night.checksums.get(path)
 
     def _check_refusal(self, said, reason, before, files):
         self._check_others(before, "after a refused restore")
