@@ -169,7 +169,8 @@ class Copy:
             return _Image(self._sources[path], image_format)
         if name in self._points:
             return _Image(name, image_format)
-        raise self._refusal(f"{image.name} has the backing file {path}, which this backup lacks")
+        why = "which this backup lacks" if self._archive else "and no definition says what that is"
+        raise self._refusal(f"{image.name} has the backing file {path}, {why}")
 
     def _path_from(self, overlay: str, base: str) -> str:
         """Return a relative path, so that it is right wherever the cluster is mounted."""

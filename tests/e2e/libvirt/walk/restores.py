@@ -131,6 +131,8 @@ class Restore:
                 return "an image names its data file or extent, which a copy must not write"
             if any(each.layers[1:] and self._is_exempt(each.target) for each in devices):
                 return "the backup lacks a part of a chain"
+            if not self._backup["state"] and any(each.layers[1:] for each in devices):
+                return "without a definition, a path in a header may mean any file"
             return ""
         if self._would_be_twin:
             return "the VM runs"
