@@ -221,6 +221,15 @@ async def test_a_disk_that_an_older_definition_lacks_is_named(tmp_path):
 
 
 @in_soak
+async def test_a_vm_that_has_left_the_cluster_is_defined_over_its_definition(tmp_path, surveys):
+    async with linked_clones(tmp_path, surveys) as (site, repository):
+        for name in "db.qcow2", STATE_DISK:
+            await vdis.delete(site.client, name, keep_s=0, with_snapshots=True)
+        surveys["host1"].vms.append(await sighting(site, "db", UUID, gap="vda is outside"))
+        assert "--overwrite" in (await restore(site.client, repository, "db")).define_command
+
+
+@in_soak
 async def test_a_cd_image_that_others_use_stays_as_it_is_now(tmp_path, surveys):
     async with site_with(tmp_path, ["db.raw", "tools.iso"]) as (site, repository):
         media = {"/old/tools.iso": SavedDisk((await site.find("tools.iso")).vdi, "tools.iso")}

@@ -62,6 +62,11 @@ class Census:
             vm for vm in self.found.outside if vm.name != self.name and vm.uuid not in self.uuids
         ]
 
+    def is_defined(self) -> bool:
+        """Return whether a host reports the VM, even with no disk in the cluster."""
+        outside = (vm for vm in self.found.outside if vm.uuid in self.uuids)
+        return any(vm.is_reported for vm in (*self.own, *outside))
+
     def is_written_by_own(self, vdi: int) -> bool:
         """Return whether the VM, as it is now, writes to a disk."""
         return any(vdi in vm.written for vm in self.own)

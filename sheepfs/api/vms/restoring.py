@@ -287,7 +287,7 @@ class _Run:
             await defining.vouch_for(self._access, snapshot, kept)
             # A host may still have the VM. A scheduled run would then save that host's state over
             # the restored one, so `vm define` must read the snapshot.
-            if old_state or any(vm.is_reported for vm in vms.own):
+            if old_state or vms.is_defined():
                 options = command(" --overwrite --snapshot", snapshot.tag)
         await unfinished.mark(self._client, marked, is_set=False)
         return options
