@@ -81,4 +81,6 @@ def test_a_restored_vm_reads_what_the_original_read_and_harms_no_other(hosts, se
             failures.append(str(error).partition("\n")[0])
     print(f"restores of the seeds {seeds[0]} to {seeds[-1]}: {dict(outcomes)}")
     assert not failures, "\n".join(failures)
-    assert outcomes["verified"] >= int(MIN_VERIFIED_PER_WALK * len(seeds)), outcomes
+    # A single walk that somebody repeats may have only refusals and warnings.
+    if len(seeds) == SERIES_LENGTH or days == GATE_DAYS:
+        assert outcomes["verified"] >= int(MIN_VERIFIED_PER_WALK * len(seeds)), outcomes
