@@ -3,16 +3,18 @@
 Each package passes one table to `redirect`. A row maps an old path to the new one:
 
     "sheepctl.units": "sheepfs.units"              a module: both are the same object
+    "sheepctl.setup.*": "sheephost"                each module of a folder, under its old name
     "sheepctl.output:moment,time_of_day": "sheepfs.api.text"    some of a module's names
     "console.jobs:Works": "console.jobs:Jobs"                   a name that changed
 
+A row for a module overrides the row for its folder. Rows for names add to either.
 Nothing is imported until a program asks for an old path.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
@@ -21,10 +23,12 @@ from typing import Any
 
 def redirect(moved: Mapping[str, str]) -> None:
     """Serve the old paths of a package's modules; called by its `__init__`."""
-    sys.meta_path.insert(0, _Finder(moved))
+    sys.meta_path.insert(0, Finder(moved))
 
 
-class _Finder:
+class Finder:
+    """The import system asks it for each module, and it answers for the old paths of its table."""
+
     def __init__(self, moved: Mapping[str, str]) -> None:
         self._modules: dict[str, str] = {}
         self._names: dict[str, dict[str, str]] = {}
@@ -40,33 +44,46 @@ class _Finder:
         self, module: str, path: Sequence[str] | None, _target: ModuleType | None = None, /
     ) -> ModuleSpec | None:
         loader: Any
-        if module in self._modules:
-            loader = _SameModule(self._modules[module])
+        names = self._names.get(module, {})
+        if new := self._new_path(module):
+            loader = _SameModule(new, names)
             return ModuleSpec(module, loader)
-        if path is None or not (module in self._names or module in self._packages):
+        if path is None or not (names or module in self._packages):
             return None
         spec = PathFinder.find_spec(module, path)
         # A folder that is gone may have left its __pycache__, which is found without a loader.
         if spec is None or spec.loader is None:
             spec = ModuleSpec(module, None, is_package=module in self._packages)
-        elif module not in self._names:
+        elif not names:
             return spec
-        loader = _WithMovedNames(spec.loader, self._names.get(module, {}))
+        loader = _WithMovedNames(spec.loader, names)
         spec.loader = loader
         return spec
+
+    def _new_path(self, module: str) -> str | None:
+        if module in self._modules:
+            return self._modules[module]
+        folder, _, name = module.rpartition(".")
+        new_folder = self._modules.get(f"{folder}.*")
+        if new_folder and PathFinder.find_spec(name, import_module(new_folder).__path__):
+            return f"{new_folder}.{name}"
+        return None
 
 
 class _SameModule:
     """Loads an old path as the new module itself, so that patches and pickles agree."""
 
-    def __init__(self, new: str) -> None:
+    def __init__(self, new: str, names: Mapping[str, str]) -> None:
         self._new = new
+        self._names = names
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(self._new)
+        new = sys.modules[module.__name__] = import_module(self._new)
+        if self._names:
+            vars(new)["__getattr__"] = _look_up(module.__name__, self._names)
 
 
 class _WithMovedNames:
@@ -83,12 +100,18 @@ class _WithMovedNames:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        def find(name: str) -> Any:
-            if name not in self._names:
-                raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-            new, _, attribute = self._names[name].partition(":")
-            return getattr(import_module(new), attribute or name)
-
-        vars(module)["__getattr__"] = find
+        vars(module)["__getattr__"] = _look_up(module.__name__, self._names)
         if self._loader is not None:
             self._loader.exec_module(module)
+
+
+def _look_up(module: str, names: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a module from which these names have moved."""
+
+    def find(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        new, _, attribute = names[name].partition(":")
+        return getattr(import_module(new), attribute or name)
+
+    return find

@@ -1,17 +1,11 @@
 """What a release let programs import still imports."""
 
-import ast
 import importlib
-import subprocess
-import tarfile
-from io import BytesIO
-from pathlib import Path
 
 import pytest
 
-REPOSITORY = Path(__file__).parents[2]
-RELEASE = "b71d4b1"
-PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
+from releases.interface import broken, released_modules
+
 GONE = {
     "sheepfs.replication.object_reader": "Later",
     "storaged.leader.leader": "FOLLOW_PINGS_PER_S",
@@ -48,46 +42,20 @@ GONE_MODULES = {
 """Those that only served a file for each object, or that the scheduler has replaced."""
 
 
-def released_modules(release=RELEASE, packages=PACKAGES):
-    done = subprocess.run(
-        ["git", "archive", release, *packages], cwd=REPOSITORY, capture_output=True
-    )
-    if done.returncode:
-        pytest.skip(f"not applicable: this checkout does not have {release}")
-    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-        for file in archive:
-            if file.name.endswith(".py"):
-                path = file.name.removeprefix("tools/").removesuffix(".py")
-                name = path.removesuffix("/__init__").replace("/", ".")
-                yield name, ast.parse(archive.extractfile(file).read())
+def test_every_name_of_an_early_daemon_imports():
+    found = {
+        module: broken(module, source, with_calls=False)
+        for module, source in released_modules("b71d4b1")
+    }
+    assert {module for module, names in found.items() if names is None} == GONE_MODULES
+    assert {module: names for module, names in found.items() if names} == {
+        module: set(names.split()) for module, names in GONE.items()
+    }
 
 
-def public_names(tree):
-    for node in tree.body:
-        targets = getattr(node, "targets", [getattr(node, "target", node)])
-        for target in targets:
-            name = getattr(target, "name", getattr(target, "id", "_"))
-            if not name.startswith("_") and name != "log":
-                yield name
-
-
-def test_every_released_name_imports():
-    assert {
-        f"{module}:{name}"
-        for module, tree in released_modules()
-        if module not in GONE_MODULES
-        for name in public_names(tree)
-        if not hasattr(importlib.import_module(module), name)
-    } == {f"{module}:{name}" for module, names in GONE.items() for name in names.split()}
-
-
-def test_every_released_name_of_the_api_imports():
-    assert not [
-        f"{module}:{name}"
-        for module, tree in released_modules("31ff734b", ["sheepfs/api"])
-        for name in public_names(tree)
-        if not hasattr(importlib.import_module(module), name)
-    ]
+def test_every_name_of_the_latest_release_imports_and_takes_its_arguments():
+    for module, source in released_modules("1f8133bb"):
+        assert broken(module, source, with_calls=not module.startswith("storaged")) == set(), module
 
 
 def test_an_old_path_is_the_new_module_itself():
