@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
+from sheepfs.api.analysis import etcd_health
 from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, with_state
 from sheepfs.api.analysis.lost_mounts import find_lost_mounts
 from sheepfs.api.analysis.node_groups import Stopping
-from sheepfs.api.checks import etcd as etcd_checks
-from sheepfs.api.checks.etcd_hosts import stop_obstacles
 from sheepfs.api.checks.finding import lines
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
@@ -94,10 +93,10 @@ def what_needs(
     """Describe what would stop working without a host. `statuses` tell the room below etcd."""
     problems = [
         etcd_without(members, host),
-        *(lines(etcd_checks.alarms(members)) if host.nodes else ()),
+        *(lines(etcd_health.alarms(members)) if host.nodes else ()),
     ]
     if host.nodes or host.keeps_metadata:
-        problems += stop_obstacles(members, reports_of(statuses or {}), host)
+        problems += etcd_health.stop_obstacles(members, reports_of(statuses or {}), host)
     problems += after.obstacles
     if after.stopped:
         problems.append(say_without(after))

@@ -13,6 +13,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.api.analysis import etcd_health
 from sheepfs.api.analysis.classes import class_without, leaving_problem
 from sheepfs.api.analysis.drives import FAILED, MAINTENANCE, Drive
 from sheepfs.api.analysis.health import held_until, sickness
@@ -27,8 +28,6 @@ from sheepfs.api.analysis.node_groups import (
     without,
 )
 from sheepfs.api.analysis.shard_gaps import ShardGaps
-from sheepfs.api.checks import etcd as etcd_checks
-from sheepfs.api.checks.etcd_hosts import stop_obstacles
 from sheepfs.api.client import with_session
 from sheepfs.api.drives import drives_with
 from sheepfs.api.session import Session
@@ -267,8 +266,10 @@ async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False
     after = await check_stop(session, nodes, wait=wait)
     stopped = [say_without(after)] if after.stopped else []
     members = await session.store.members()
-    of_etcd = [each.line for each in etcd_checks.alarms(members)]
-    of_etcd += stop_obstacles(members, await session.reports(await session.cluster_map()))
+    of_etcd = [each.line for each in etcd_health.alarms(members)]
+    of_etcd += etcd_health.stop_obstacles(
+        members, await session.reports(await session.cluster_map())
+    )
     return StopCheck(tuple(nodes), after, (*stopped, *after.obstacles, *of_etcd))
 
 
@@ -305,7 +306,7 @@ async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
 def without_now(found: ClusterMap, statuses: Statuses, nodes: Sequence[int]) -> Stopping:
     """Like `look_without`, from statuses that were already fetched."""
     after = without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
-    if nodes and (refusals := list(etcd_checks.refusals(reports_of(statuses)))):
+    if nodes and (refusals := list(etcd_health.refusals(reports_of(statuses)))):
         refused = RefusedStopping(after.stopped, after.single, may_change=False)
         refused.obstacles = tuple(each.line for each in refusals)
         return refused

@@ -9,10 +9,8 @@ from weakref import WeakKeyDictionary
 import trio
 
 from sheepfs.api.analysis.quotas import Quota as Quota
-from sheepfs.api.backup_state import status
 from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.disk_classes import folder_name
-from sheepfs.api.session import Session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.features import CLAIMS
 from sheepfs.core.quoting import excerpt
@@ -95,12 +93,6 @@ async def exceeded(catalog: Catalog) -> list[Quota]:
     if took_s > _SLOW_S:
         _REUSED[catalog] = _Measured(folders, began + took_s + _REUSE_S)
     return folders
-
-
-@with_catalog
-async def schedules_over_quota(catalog: Catalog) -> dict[str, str]:
-    """Return the active schedules whose last run has met a quota, each with a disk that it hit."""
-    return status.over_quota(await status.list_all(Session.over(catalog, await catalog.config())))
 
 
 def _parse_limit(limit: int | str | None, what: str) -> int | None:

@@ -3,8 +3,9 @@
 import pytest
 import trio
 
+from sheepfs.api.analysis.etcd_health import stop_obstacles
 from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.checks.etcd_hosts import check_etcd_hosts, stop_obstacles
+from sheepfs.api.checks.etcd_hosts import check_etcd_hosts
 from sheepfs.api.checks.facts import Facts
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.node_status import NodeReport

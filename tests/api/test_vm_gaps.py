@@ -12,10 +12,10 @@ from api.test_vm_discovery import disk
 from e2e.soak import in_soak
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.alerts.ledger import MOST_TEXT
+from sheepfs.api.backup_state.findings import findings_of_gaps
 from sheepfs.api.backup_state.status import Status
 from sheepfs.api.backups import history
 from sheepfs.api.backups.points import Point
-from sheepfs.api.checks.backups import findings_of_gaps
 from sheepfs.api.ebs.records import FACTS
 from sheepfs.api.hypervisor import local_vms
 from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting, Survey

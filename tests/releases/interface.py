@@ -13,7 +13,16 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 SOURCE = ("sheepfs", "storaged", "tools")
-PACKAGES = ("sheepfs", "storaged", "sheepctl", "sheephost", "ebs", "console", "sheepfs_csi", "local")
+PACKAGES = (
+    "sheepfs",
+    "storaged",
+    "sheepctl",
+    "sheephost",
+    "ebs",
+    "console",
+    "sheepfs_csi",
+    "local",
+)
 
 
 def released_modules(release):

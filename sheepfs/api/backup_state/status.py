@@ -1,4 +1,4 @@
-"""How the schedules and backups are doing. `sheepfs.api.checks.backups` says what is wrong."""
+"""How the schedules and backups are doing. `findings.py` says what is wrong."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from sheepfs.api.backup_state.records import (
     ScheduleKeys,
     ScheduleRecord,
 )
-from sheepfs.api.client import Client
+from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.session import Session
 from sheepfs.core.errors import UsageError
+from sheepfs.metadata.catalog import Catalog
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,3 +178,9 @@ async def freezers(client: Client | Session) -> dict[str, str]:
     """Return `services`, and those whose role only lets them freeze their host's guests."""
     found = await read_named(client, ScheduleKeys(client.catalog.keys).freezers, HostRecord)
     return await services(client) | {service: record.host for service, record in found.items()}
+
+
+@with_catalog
+async def schedules_over_quota(catalog: Catalog) -> dict[str, str]:
+    """Return the active schedules whose last run has met a quota, each with a disk that it hit."""
+    return over_quota(await list_all(Session.over(catalog, await catalog.config())))

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from sheepfs.api.analysis.etcd_health import alarms, is_full, refusals
 from sheepfs.api.checks.facts import Facts
 from sheepfs.api.checks.finding import Finding, finding
 from sheepfs.api.checks.resources import FEW_FILES_LEFT, few_files, is_above, scarcity
-from sheepfs.core.node_status import (
-    Reports,
-)
-from sheepfs.core.restore import STATUS
-from sheepfs.metadata.etcd_identity import RUNBOOK, EtcdMember, describe_difference
+from sheepfs.metadata.etcd_identity import RUNBOOK, EtcdMember
 from sheepfs.metadata.store import MAKE_ROOM
 from sheepfs.units import format_size
 
@@ -27,40 +24,11 @@ def check_etcd(facts: Facts) -> Iterator[Finding]:
     yield from shortages(facts.members)
 
 
-def refusals(reports: Reports) -> Iterator[Finding]:
-    """Say so if any node has found etcd restored from older data."""
-    if count := sum(report.refuses_etcd for report in reports.values()):
-        text = (
-            f"etcd was restored from older data, and is refused by {count} of {len(reports)} nodes."
-            " If a node stops now, writes to it wait, and it cannot start again"
-        )
-        remedy = "before any `sheepctl metadata accept`, look for newer data: " + STATUS
-        yield finding("etcd-restored", "", text, remedy)
-
-
-def alarms(members: Sequence[EtcdMember]) -> Iterator[Finding]:
-    """Describe the alarms of etcd, with which it takes no changes, and members that differ."""
-    if odd := [member.name for member in members if member.differs]:
-        others_agree = any(member.is_usable for member in members)
-        yield finding("etcd-differs", "", describe_difference(odd, others_agree=others_agree))
-    if _is_full(members):
-        text = (
-            "etcd is out of space (alarm NOSPACE) and takes no changes, so writes stop if a node"
-            " fails"
-        )
-        yield finding("etcd-full", "", text, MAKE_ROOM)
-    for member in members:
-        for alarm in sorted(set(member.alarms) - {"NOSPACE"}):
-            text = f"etcd on {member.name} has the alarm {alarm} and takes no changes"
-            remedy = "replace that member, then `etcdctl alarm disarm`"
-            yield finding("etcd-alarm", member.name, text, remedy)
-
-
 def shortages(members: Sequence[EtcdMember]) -> Iterator[Finding]:
     """Name the members that are close to a limit."""
     for member in members:
         size, quota = member.size_bytes, member.quota_bytes
-        if not _is_full(members) and is_above(size, quota, ETCD_NEARLY_FULL):
+        if not is_full(members) and is_above(size, quota, ETCD_NEARLY_FULL):
             text = (
                 f"etcd on {member.name} is nearly full ({format_size(size)} of its"
                 f" quota of {format_size(quota)})"
@@ -80,10 +48,6 @@ def shortages(members: Sequence[EtcdMember]) -> Iterator[Finding]:
                 *told,
                 amounts=scarcity(member.most_files - member.open_files, member.most_files),
             )
-
-
-def _is_full(members: Sequence[EtcdMember]) -> bool:
-    return any("NOSPACE" in member.alarms for member in members)
 
 
 def _quorum(facts: Facts) -> Iterator[Finding]:

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from sheepfs.api.backup_state import findings
 from sheepfs.api.backup_state.ages import Age
+from sheepfs.api.backup_state.findings import MOST_NAMED, START_SERVICE, summary
 from sheepfs.api.backup_state.listing import read_named
 from sheepfs.api.backup_state.status import Status, freezers, list_all, read_state, services
-from sheepfs.api.checks import backups
-from sheepfs.api.checks.backups import MOST_NAMED, START_SERVICE, summary
 from sheepfs.api.checks.codes import BACKUP_CODES
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.client import Client
@@ -97,17 +97,17 @@ async def problems(client: Client, now: float) -> list[Problem]:
 async def report(client: Client, now: float) -> Report:
     """Return the age of each disk's last good backup, and all problems."""
     state = await read_state(client, now)
-    return Report(now, state.ages, problems_in(backups.findings_of(state, now)))
+    return Report(now, state.ages, problems_in(findings.findings_of(state, now)))
 
 
 def problems_of(status: Status, now: float) -> Iterator[Problem]:
     """Yield the problems of one schedule's runs. One that is paused has none."""
-    yield from problems_in(backups.findings_of_runs(status, now))
+    yield from problems_in(findings.findings_of_runs(status, now))
 
 
 def gaps_of(status: Status) -> list[Problem]:
     """Return which data of VMs a schedule's last run has missed, even if the schedule is paused."""
-    return problems_in(backups.findings_of_gaps(status))
+    return problems_in(findings.findings_of_gaps(status))
 
 
 def problems_in(findings: Iterable[Finding]) -> list[Problem]:

@@ -25,6 +25,7 @@ from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
 from sheepctl.setup.host_sources import HostSources, describe_unheard
 from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
 from sheepctl.setup.steps import Step
+from sheepfs.api.analysis import etcd_health
 from sheepfs.api.checks import etcd as etcd_checks
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.export_directory import with_increments
@@ -68,7 +69,7 @@ async def metadata_compact(arguments: Namespace) -> int:
     async with open_store(arguments) as (store, _):
         await store.make_room()
         members = await store.members()
-    left = [each.line for each in (*etcd_checks.alarms(members), *etcd_checks.shortages(members))]
+    left = [each.line for each in (*etcd_health.alarms(members), *etcd_checks.shortages(members))]
     sizes = {member.name: member.size_bytes for member in members if member.size_bytes}
     lines = [f"etcd on {name} now takes {format_size(size)}" for name, size in sizes.items()]
     if left:

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
+from sheepfs.api.analysis.etcd_health import stop_obstacles
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.checks.codes import ABSENCES, DOWN
-from sheepfs.api.checks.etcd_hosts import stop_obstacles
 from sheepfs.api.checks.finding import Finding
 from sheepfs.api.health import health_with
 from sheepfs.api.hosts import hosts_with
