@@ -8,30 +8,38 @@ first use: the daemons import this package too, and need none of them. Type chec
 `__init__.pyi`.
 """
 
+import sys
 from importlib import import_module
 
 _PUBLIC = {
     "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
-    "sheepfs.api.connection": ("connect_async",),
-    "sheepfs.api.drives": ("Drive",),
-    "sheepfs.api.health": ("Health",),
-    "sheepfs.api.damage": ("DamageReport", "DamagedFile", "DamagedRange"),
-    "sheepfs.api.classes": ("HotClass",),
-    "sheepfs.api.cold_pools": ("ColdPoolInfo", "ColdStatus", "Packing"),
-    "sheepfs.api.nodes": ("NodeStatus",),
-    "sheepfs.api.quotas": ("Quota",),
-    "sheepfs.api.records": (
+    "sheepfs.admin.base.connection": ("connect_async",),
+    "sheepfs.admin.nodes.drives": ("Drive",),
+    "sheepfs.admin.health.health": ("Health",),
+    "sheepfs.admin.repair.damage": ("DamageReport", "DamagedFile", "DamagedRange"),
+    "sheepfs.admin.nodes.classes": ("HotClass",),
+    "sheepfs.admin.cold.pools": ("ColdPoolInfo", "ColdStatus", "Packing"),
+    "sheepfs.admin.nodes.nodes": ("NodeStatus",),
+    "sheepfs.admin.disks.quotas": ("Quota",),
+    "sheepfs.admin.base.records": (
         *("VdiInfo", "SnapshotInfo", "TrashItem"),
         *("Deleted", "SpaceUsed", "Unlocked"),
         *("VdiCold", "VdiColdPolicy", "ColdSpace", "Protection"),
     ),
     "sheepfs.api.vdi_file": ("VdiFile",),
-    "sheepfs.api.vms.listing": ("VmInfo",),
-    "sheepfs.api.vms.restoring": ("RestoredVm",),
-    "sheepfs.api.vms.saved": ("SavedVm", "VmBackup"),
+    "sheepfs.admin.backup.vms.listing": ("VmInfo",),
+    "sheepfs.admin.backup.vms.restoring": ("RestoredVm",),
+    "sheepfs.admin.backup.vms.saved": ("SavedVm", "VmBackup"),
     "sheepfs.core.errors": ("SheepError", "FileError", "ErrorCode"),
 }
 __all__ = [name for names in _PUBLIC.values() for name in names]
+
+_NOW_IN_RUNTIME = (
+    "buffers", "callbacks", "dates", "durable", "feedback", "hold_table", "host_settings",
+    "journal", "mountinfo", "poller", "scheduler", "service", "storage_network", "syscalls",
+    "tasks", "turns", "units", "write_cache",
+)  # fmt: skip
+_MOVED = dict.fromkeys(_NOW_IN_RUNTIME, "sheepfs.runtime") | {"http_service": "sheepfs.monitoring"}
 
 
 def __getattr__(name: str) -> object:
@@ -46,3 +54,18 @@ def __getattr__(name: str) -> object:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, "__version__"})
+
+
+class _OldPaths:
+    """Finds the modules that have left this folder. It is asked only if nothing else finds one."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> object:
+        package, _dot, module = name.partition(".")
+        if package != __name__ or module not in _MOVED:
+            return None
+        finder = import_module("sheepfs.aliases").Finder({name: f"{_MOVED[module]}.{module}"})
+        return finder.find_spec(name, None)
+
+
+sys.meta_path.append(_OldPaths)

@@ -2,10 +2,10 @@
 
 Each package passes one table to `redirect`. A row maps an old path to the new one:
 
-    "sheepctl.units": "sheepfs.units"              a module: both are the same object
-    "sheepctl.setup.*": "sheephost"                each module of a folder, under its old name
-    "sheepctl.output:moment,time_of_day": "sheepfs.api.text"    some of a module's names
-    "console.jobs:Works": "console.jobs:Jobs"                   a name that changed
+    "ebs.ids": "sheepfs.core.ebs_ids"                       a module: both are the same object
+    "sheepfs.api.vms.*": "sheepfs.admin.backup.vms"         each module of a folder
+    "sheepctl.progress_bar:steps": "sheepfs.runtime.feedback"   some of a module's names
+    "console.jobs:Works": "console.jobs:Jobs"               a name that changed
 
 A row for a module overrides the row for its folder. Rows for names add to either.
 Nothing is imported until a program asks for an old path.

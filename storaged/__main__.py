@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__, kernels, poller
+from sheepfs import __version__, kernels
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.clustermap import DEVICE_CLASSES
 from sheepfs.core.errors import DiskError, SheepError, UsageError
@@ -22,7 +22,8 @@ from sheepfs.core.quoting import excerpt, message
 from sheepfs.core.racks import check_rack
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
 from sheepfs.net.transport import TCP
-from sheepfs.service import (
+from sheepfs.runtime import poller
+from sheepfs.runtime.service import (
     Parser,
     add_cluster_options,
     add_metrics_option,
@@ -41,13 +42,13 @@ from sheepfs.service import (
     run_program,
     trial_directory,
 )
-from sheepfs.storage_network import address_in, check_network
-from sheepfs.tasks import plain_errors
-from sheepfs.units import parse_count, parse_number, parse_size
+from sheepfs.runtime.storage_network import address_in, check_network
+from sheepfs.runtime.tasks import plain_errors
+from sheepfs.runtime.units import parse_count, parse_number, parse_size
 from storaged.daemon import Daemon, Options
 from storaged.membership.own_address import is_everywhere, join
-from storaged.ownership import explain_denial
-from storaged.standstill import Standstill
+from storaged.monitoring.standstill import Standstill
+from storaged.store.ownership import explain_denial
 
 log = logging.getLogger(__name__)
 

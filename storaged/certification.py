@@ -18,8 +18,8 @@ from sheepfs.identity.key_holder import ROLES
 from sheepfs.identity.private_key import load_public
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities
+from storaged.net.server import Client, json_object
 from storaged.replica.requests import Requests
-from storaged.server import Client, json_object
 
 
 class Certification:

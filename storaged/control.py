@@ -15,11 +15,11 @@ from sheepfs.core.outliers import Observation
 from sheepfs.core.wire import Buffer, Header, MapRequest, Op
 from sheepfs.identity.roles import Role
 from storaged.leader.leader import Leader
-from storaged.map_serving import answer_map_request
+from storaged.monitoring.reports import MountReports
+from storaged.net.map_serving import answer_map_request
+from storaged.net.server import Client, Handler, json_object
 from storaged.recovery.recovery import parse_joined
 from storaged.replica.joining import JoinedGroup
-from storaged.reports import MountReports
-from storaged.server import Client, Handler, json_object
 
 
 class Control:

@@ -38,9 +38,8 @@ from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Listener, Network
 from sheepfs.recovery.admission import Arrival
-from sheepfs.service import notify
-from sheepfs.tasks import first_error, sleep_about
-from storaged import timeline_entry
+from sheepfs.runtime.service import notify
+from sheepfs.runtime.tasks import first_error, sleep_about
 from storaged.leader.ping import ping
 from storaged.legacy.conversion import convert
 from storaged.membership.device_class import detect_class
@@ -66,6 +65,7 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
+from storaged.recovery import timeline_entry
 from storaged.store.directory import Directory, OldFormatError, superblock_of
 from storaged.store.disk import Disk, FileDisk
 from storaged.store.opening import open_store

@@ -15,9 +15,9 @@ from hypothesis import settings
 from e2e.soak import SOAK
 from fakes.etcd_process import EtcdProcess
 from fakes.memory_etcd import FakeEtcd
-from sheepfs import buffers
 from sheepfs.net import object_lists
-from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
+from sheepfs.runtime import buffers
+from sheepfs.runtime.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
 from storaged.store.segments.sizes import PREALLOCATE
 
@@ -93,7 +93,7 @@ def only_flushes_sync(monkeypatch):
 def _no_libvirt() -> Iterator[None]:
     """Keep backups in this process from asking the machine's own libvirt for its VMs."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sheepfs.api.hypervisor.local_vms.LIBVIRT_SIGNS", ())
+        patch.setattr("sheepfs.admin.hypervisor.local_vms.LIBVIRT_SIGNS", ())
         yield
 
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from typing import TypeAlias
 
-from sheepfs.units import parse_duration, parse_size
+from sheepfs.runtime.units import parse_duration, parse_size
 
 Size: TypeAlias = int | str
 """Bytes, or a text like `20G`."""

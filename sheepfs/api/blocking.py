@@ -15,17 +15,9 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar
 
-from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snapshots, trash, vdis
-from sheepfs.api.argument_types import Age, Attributes, File, Size, as_bytes, as_seconds
-from sheepfs.api.client import Client
-from sheepfs.api.connection import connect_async
-from sheepfs.api.default_copies import get_default_copies, set_default_copies
-from sheepfs.api.disk_classes import get_default_class, set_default_class
-from sheepfs.api.drives import Drive, list_drives
-from sheepfs.api.lazy_steps import at_target, find_damage, restore_point, transfer
-from sheepfs.api.loop_thread import Entered, LoopThread
-from sheepfs.api.quotas import Quota, list_quotas, remove_quota, set_quota
-from sheepfs.api.records import (
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.connection import connect_async
+from sheepfs.admin.base.records import (
     Deleted,
     SnapshotInfo,
     SpaceUsed,
@@ -35,21 +27,32 @@ from sheepfs.api.records import (
     VdiColdPolicy,
     VdiInfo,
 )
+from sheepfs.admin.cold import deletion, pools
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.quotas import Quota, list_quotas, remove_quota, set_quota
+from sheepfs.admin.disks.vdis import Ref
+from sheepfs.admin.health import health
+from sheepfs.admin.nodes import classes, nodes
+from sheepfs.admin.nodes.default_copies import get_default_copies, set_default_copies
+from sheepfs.admin.nodes.disk_classes import get_default_class, set_default_class
+from sheepfs.admin.nodes.drives import Drive, list_drives
+from sheepfs.api.argument_types import Age, Attributes, File, Size, as_bytes, as_seconds
+from sheepfs.api.lazy_steps import at_target, find_damage, restore_point, transfer
+from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.vdi_file import VdiFile
-from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.units import is_relative, parse_new_size, parse_rate
+from sheepfs.runtime.units import is_relative, parse_new_size, parse_rate
 
 if TYPE_CHECKING:
-    from sheepfs.api.backups import restoring, sending
-    from sheepfs.api.backups.points import Point
-    from sheepfs.api.damage import DamageReport
-    from sheepfs.api.transfer.backup import BackedUp, Restored
-    from sheepfs.api.transfer.images import Exported, Imported
-    from sheepfs.api.vms.listing import VmInfo
-    from sheepfs.api.vms.restoring import RestoredVm
-    from sheepfs.api.vms.saved import SavedVm
+    from sheepfs.admin.backup.targets import restoring, sending
+    from sheepfs.admin.backup.targets.points import Point
+    from sheepfs.admin.backup.vms.listing import VmInfo
+    from sheepfs.admin.backup.vms.restoring import RestoredVm
+    from sheepfs.admin.backup.vms.saved import SavedVm
+    from sheepfs.admin.repair.damage import DamageReport
+    from sheepfs.admin.transfer.backup import BackedUp, Restored
+    from sheepfs.admin.transfer.images import Exported, Imported
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -119,7 +122,7 @@ class Connection:
         return self._client.call(lambda client: operation(client, *args, **kwargs))
 
     def _open(self, item: int, mode: str) -> VdiFile:
-        from sheepfs.api.open_vdi import open_vdi
+        from sheepfs.admin.disks.open_vdi import open_vdi
 
         if mode not in ("rb", "r+b", "rb+"):
             raise UsageError(f"mode {mode!r}: use 'rb' or 'r+b'")
@@ -244,7 +247,7 @@ class Connection:
         force: bool = False,
     ) -> Imported:
         """Create a disk from an image file, as `sheepctl vdi import` does."""
-        from sheepfs.api.transfer.images import import_image
+        from sheepfs.admin.transfer.images import import_image
 
         work = partial(import_image, image_format=image_format, copies=copies, member=member)
         work = partial(work, device_class=device_class, force=force)
@@ -254,7 +257,7 @@ class Connection:
         self, file: File, name: str, *, copies: int | None = None, device_class: str | None = None
     ) -> Restored:
         """Create a disk from a full backup, or apply an increment to it."""
-        from sheepfs.api.transfer.backup import restore
+        from sheepfs.admin.transfer.backup import restore
 
         work = partial(restore, copies=copies, device_class=device_class)
         return self._run(transfer, work, os.fspath(file), name)
@@ -269,7 +272,7 @@ class Connection:
         self, target: str, disks: Sequence[Vdi | Ref] | None = None, *, full: bool = False
     ) -> list[sending.BackedUp]:
         """Back up these disks, or all, as `sheepctl backup run` does: each VM at one instant."""
-        from sheepfs.api.schedules.manual import back_up
+        from sheepfs.admin.backup.schedules.manual import back_up
 
         if isinstance(disks, str | bytes):
             raise UsageError("give a list of disks, not one name")
@@ -286,13 +289,13 @@ class Connection:
 
     def vms(self) -> list[VmInfo]:
         """Return the VMs of all hosts, with their last complete backups and what those lack."""
-        from sheepfs.api.vms.listing import list_all
+        from sheepfs.admin.backup.vms.listing import list_all
 
         return self._run(list_all)
 
     def saved_vms(self, target: str) -> list[SavedVm]:
         """Return the VMs that a backup target has, with their complete backups."""
-        from sheepfs.api.vms.saved import list_all
+        from sheepfs.admin.backup.vms.saved import list_all
 
         return self._run(at_target, target, lambda _, repository: list_all(repository))
 
@@ -301,7 +304,7 @@ class Connection:
         overwrite: bool = False,
     ) -> RestoredVm:  # fmt: skip
         """Restore a VM's disks and saved definition, as `sheepctl vm restore` does."""
-        from sheepfs.api.vms.restoring import restore
+        from sheepfs.admin.backup.vms.restoring import restore
 
         work = partial(restore, vm=vm, at=at, name=name, overwrite=overwrite)
         return self._run(at_target, target, work)
@@ -379,29 +382,29 @@ class Connection:
         default: bool = False,
         after: Age = None,
         yes: bool = False,
-    ) -> cold_pools.ColdPoolInfo:
+    ) -> pools.ColdPoolInfo:
         """Create a cold pool. A weak one needs `yes`."""
         return self._run(
-            cold_pools.create_pool, name, code=code, device_class=device_class, compress=compress,
+            pools.create_pool, name, code=code, device_class=device_class, compress=compress,
             default=default, after_s=as_seconds(after), yes=yes,
         )  # fmt: skip
 
     def delete_cold_pool(self, name: str) -> None:
         """Delete a cold pool that holds no data, and that no policy names."""
-        self._run(cold_deletion.delete_pool, name)
+        self._run(deletion.delete_pool, name)
 
-    def cold_status(self) -> cold_pools.ColdStatus:
+    def cold_status(self) -> pools.ColdStatus:
         """Return the cold pools, and what packing waits for."""
-        return self._run(cold_pools.get_status)
+        return self._run(pools.get_status)
 
-    def set_cold_default(self, pool: str | None, *, after: Age = None) -> cold_pools.Packing:
+    def set_cold_default(self, pool: str | None, *, after: Age = None) -> pools.Packing:
         """Set the cold pool of all disks without a policy; None: their data stays as it is."""
         after_s = as_seconds(after)
-        return self._run(cold_pools.set_default, pool, after_s)
+        return self._run(pools.set_default, pool, after_s)
 
-    def pause_packing(self, paused: bool = True) -> cold_pools.Packing:
+    def pause_packing(self, paused: bool = True) -> pools.Packing:
         """Pause packing and unpacking on all nodes; with False, resume."""
-        return self._run(cold_pools.set_paused, paused)
+        return self._run(pools.set_paused, paused)
 
 
 @dataclass(frozen=True, slots=True)
@@ -601,7 +604,7 @@ class Snapshot(SnapshotInfo):
         self, file: File, *, since: str | None = None, compress: bool = False, force: bool = False
     ) -> BackedUp:
         """Write it to a backup file; with the tag `since`, only what changed after that one."""
-        from sheepfs.api.transfer.backup import backup
+        from sheepfs.admin.transfer.backup import backup
 
         now = self.refresh()
         base = since if since is None or "@" in since else f"{now.vdi_name}@{since}"
@@ -638,7 +641,7 @@ def _clone(
 
 
 def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force: bool) -> Exported:
-    from sheepfs.api.transfer.images import export_image
+    from sheepfs.admin.transfer.images import export_image
 
     work = partial(export_image, image_format=image_format, force=force)
     return source._connection._run(transfer, work, source.name, os.fspath(file))

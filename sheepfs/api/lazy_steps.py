@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from sheepfs.api import vdis
-from sheepfs.api.client import Client
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import vdis
 from sheepfs.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from sheepfs.api.backups.repository import Repository
-    from sheepfs.api.backups.restoring import Restored
-    from sheepfs.api.damage import DamageReport
+    from sheepfs.admin.backup.targets.repository import Repository
+    from sheepfs.admin.backup.targets.restoring import Restored
+    from sheepfs.admin.repair.damage import DamageReport
 
 _T = TypeVar("_T")
 
@@ -21,7 +21,7 @@ async def at_target(
     client: Client, target: str, work: Callable[[Client, Repository], Awaitable[_T]]
 ) -> _T:
     """Do some work while a backup target is open."""
-    from sheepfs.api.backups import targets
+    from sheepfs.admin.backup.targets import targets
 
     vdis.check_text(target=target)
     async with targets.opened(client, target) as repository:
@@ -30,7 +30,7 @@ async def at_target(
 
 async def transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
     """Do some work with an `Access` and exact names."""
-    from sheepfs.api.transfer.opening import open_access
+    from sheepfs.admin.transfer.opening import open_access
 
     for name in names:
         vdis.check_text(name=name)
@@ -40,7 +40,7 @@ async def transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: s
 
 async def find_damage(client: Client, deep: bool) -> DamageReport:
     """Load and run `list_damage`."""
-    from sheepfs.api.damage import list_damage
+    from sheepfs.admin.repair.damage import list_damage
 
     return await list_damage(client, deep=deep)
 
@@ -54,7 +54,7 @@ async def restore_point(
     repository: Repository,
 ) -> Restored:
     """Create a disk from a point of a backup target, or with `update` bring one up to it."""
-    from sheepfs.api.backups import restoring
+    from sheepfs.admin.backup.targets import restoring
 
     found = await repository.point(point)
     if not update:

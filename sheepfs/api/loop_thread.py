@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from sheepfs.core.errors import ClosedError, UsageError
-from sheepfs.tasks import first_error
+from sheepfs.runtime.tasks import first_error
 
 _T = TypeVar("_T")
 _Held = TypeVar("_Held")

@@ -17,7 +17,7 @@ from sheepfs.core.errors import FileError, SheepError
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
-    from sheepfs.api.open_vdi import OpenVdi
+    from sheepfs.admin.disks.open_vdi import OpenVdi
 
 _T = TypeVar("_T")
 

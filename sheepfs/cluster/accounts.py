@@ -18,7 +18,7 @@ from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 KEPT = 256
 """Number of VDIs above which the statistics of closed ones are evicted."""

@@ -18,8 +18,8 @@ from sheepfs.core.errors import SheepError
 from sheepfs.metadata.activity import Activity, Reported
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import LeaseGoneError, LeaseKeeper
-from sheepfs.tasks import sleep_about
-from sheepfs.turns import in_turns
+from sheepfs.runtime.tasks import sleep_about
+from sheepfs.runtime.turns import in_turns
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)

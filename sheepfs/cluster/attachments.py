@@ -35,7 +35,6 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.holding import Disk
 from sheepfs.core.records import FencingRecord, Purpose, TrashRecord, VdiRecord
-from sheepfs.journal import HELD, Journal
 from sheepfs.metadata.attach import Attachment, attach, let_go_unused
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import held_by
@@ -47,6 +46,7 @@ from sheepfs.metadata.unlock import force_unlock, unlock_silent
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
 from sheepfs.recovery.hold import awaits_adoption
+from sheepfs.runtime.journal import HELD, Journal
 from sheepfs.volume.read_lease import READ_LEASE_S, READER_LEASE_S
 from sheepfs.volume.volume import Volume
 

@@ -60,14 +60,14 @@ from sheepfs.core.names import (
 )
 from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, class_of_pool, copies_in, make_pool
 from sheepfs.core.records import LeaderRecord, Purpose, RequestRecord, SnapshotRecord
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking, held_by
 from sheepfs.metadata.clocks import compare_through
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.net.router import Router
-from sheepfs.tasks import gather, sleep_about
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.tasks import gather, sleep_about
 from sheepfs.volume.frozen import snapshot_attributes
 from sheepfs.volume.volume import Volume
 from sheepfs.volume.write_gate import LetGoError

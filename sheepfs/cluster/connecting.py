@@ -19,7 +19,6 @@ from sheepfs.cluster.mount_origin import keep_timeline, record_cluster, refuse_o
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
@@ -33,7 +32,8 @@ from sheepfs.monitoring.recorder import Recorder
 from sheepfs.net.observer import Observer
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.tasks import plain_errors
 
 START_TIMEOUT_S = 10.0
 DIAL_ALL_AFTER_S = 2.0

@@ -20,7 +20,7 @@ from sheepfs.cluster.holder_requests import ahead_of_move
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import for_each, gather, plain_errors
+from sheepfs.runtime.tasks import for_each, gather, plain_errors
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
 

@@ -13,7 +13,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import GroupSnapshots, decode_group
@@ -34,6 +33,7 @@ from sheepfs.core.errors import HeldElsewhereError, RetryableError, UnreachableE
 from sheepfs.core.names import check_vdi_size
 from sheepfs.core.records import RequestRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume.mapping import sweep
 from sheepfs.volume.volume import Volume
 from sheepfs.volume.write_gate import LetGoError

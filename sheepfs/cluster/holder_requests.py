@@ -34,7 +34,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, Store
 from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from sheepfs.core.records import EntryRecord, MoveRecord, SnapshotRecord, VdiRec
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.snapshot_records import Snapshot
-from sheepfs.turns import in_turns
+from sheepfs.runtime.turns import in_turns
 
 log = logging.getLogger(__name__)
 

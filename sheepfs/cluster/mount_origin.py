@@ -18,13 +18,13 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, SheepError, UsageError
 from sheepfs.core.timeline import describe
 from sheepfs.core.wire import Op
-from sheepfs.hold_table import FILES
-from sheepfs.journal import CLUSTER, HELD, TIMELINE, Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.event_log import CAPACITY, EventRecords
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
-from sheepfs.tasks import gather
+from sheepfs.runtime.hold_table import FILES
+from sheepfs.runtime.journal import CLUSTER, HELD, TIMELINE, Journal
+from sheepfs.runtime.tasks import gather
 
 ANSWER_S = 3.0
 _ADVICE = "Repeat the mount's --cluster and --etcd, or unmount it first"

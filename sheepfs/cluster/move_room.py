@@ -43,9 +43,9 @@ from sheepfs.metadata.relatives import roots_for_report
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
-from sheepfs.units import format_size
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
+from sheepfs.runtime.units import format_size
 
 LOOK_EVERY_S = 1.0
 NODES_AT_ONCE = 8

@@ -19,12 +19,12 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.node_status import FLUSHES_OF
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.wire import Op
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
-from sheepfs.scheduler import Scheduler
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.scheduler import Scheduler
+from sheepfs.runtime.tasks import sleep_about
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 

@@ -19,7 +19,6 @@ from itertools import takewhile
 
 import trio
 
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.layer_transactions import ABANDON_S, LayerTransactions
 from sheepfs.core.backend import OpenVolume
@@ -37,6 +36,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import leased
 from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.mapping import drop, replace_map, share
 from sheepfs.volume.volume import Volume

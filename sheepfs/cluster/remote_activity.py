@@ -24,7 +24,7 @@ from sheepfs.core.records import HolderRecord, VdiRecord
 from sheepfs.metadata.activity import Reported, with_activity
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.claims import Ask
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 
 FRESH_S = 1.0
 OPEN_PATIENCE_S = 2.0

@@ -24,7 +24,7 @@ from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import HANDOVER, folder_of
 from sheepfs.core.records import EntryRecord
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import for_each
+from sheepfs.runtime.tasks import for_each
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)

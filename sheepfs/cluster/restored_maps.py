@@ -21,7 +21,7 @@ from sheepfs.core.wire import FLAG_UNCHARGED, USAGE
 from sheepfs.metadata.attach import Attachment
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,6 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.holder_requests import (
     OnProgress,
     demand_pending,
@@ -61,6 +60,7 @@ from sheepfs.core.records import RequestRecord, VdiRecord
 from sheepfs.metadata.attach import DraftMore
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured
 from sheepfs.volume.copyonwrite import can_copy_in_place

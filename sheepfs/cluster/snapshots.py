@@ -29,7 +29,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.net.router import Router
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured, copy_maps
 from sheepfs.volume.mapping import give_resync_time, prepare_seal, replace_map, seal_map
@@ -295,7 +295,7 @@ class Snapshots:
 
     async def _copy_map(self, source: SnapshotRecord, target: int, vdi: int) -> None:
         # Nobody has attached this id, but a range of fences may cover it. No range refuses the
-        # token of a map that is being built (storaged.fence_compaction).
+        # token of a map that is being built (storaged.space.fence_compaction).
         catalog = self._catalog
         fencing = await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()
         token = fencing.token((await catalog.layers.building(target)).mod_revision)

@@ -36,8 +36,8 @@ from sheepfs.metadata.roots import Roots
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import Inventory, take_inventory
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn, in_turns
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn, in_turns
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,8 @@
 """Who holds a disk, and what each open file may do: the state machine of one disk in one mount.
 
 Pure. `sheepfs.mount.holder` does the work that the events report, and the mount's journal stores
-each step (`sheepfs.hold_table`). tests/core/test_holding.py explores two mounts exhaustively.
+each step (`sheepfs.runtime.hold_table`).
+tests/core/test_holding.py explores two mounts exhaustively.
 
 Always holds:
 - A file changes the disk only in `HELD`, and only if the disk is then needed (`Hold.is_needed`), so

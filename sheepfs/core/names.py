@@ -18,6 +18,8 @@ MAX_TAG_BYTES = 64
 DEFAULT_COPIES = 3
 MAX_ATTRIBUTES_BYTES = 80 << 10
 """All user attributes of a VDI or snapshot, names and values: the 50 tags that EC2 allows."""
+ORDER = "sheepfs.order"
+"""An internal attribute: the order with which a platform has made the disk."""
 HANDOVER = "sheepfs.handover"
 """A setting of a VDI or folder, `on` or `off`: other hosts may ask the holder for the VDI."""
 INTERNAL = "sheepfs."

@@ -31,7 +31,7 @@ STALLS = frozenset({"disk-stalled", "reads-wait", "groups-peering", "groups-outd
 
 
 class Trouble(NamedTuple):
-    """Something wrong that a daemon reports. `sheepfs.api.checks.codes` lists the codes."""
+    """Something wrong that a daemon reports. `sheepfs.admin.base.codes` lists the codes."""
 
     code: str
     subject: str

@@ -249,7 +249,7 @@ class VdiRecord(Record):
     reserved_size: int = field(default=0, metadata=LATER)
     """Quotas allow its holder to grow it to this size (sheepfs.volume.quota_reservation)."""
     doubt: str = field(default="", metadata=LATER)
-    """Why it may show former contents after a restore of metadata (sheepfs.api.doubts)."""
+    """Why it may show former contents after a restore of metadata (sheepfs.admin.repair.doubts)."""
     doubt_maps: str = field(default="", metadata=LATER)
     """The maps that may have its newest data, in hexadecimal and separated by spaces."""
     decided_in: int = field(default=0, metadata=LATER)

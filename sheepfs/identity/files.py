@@ -11,9 +11,9 @@ from codecs import BOM_UTF8
 from contextlib import suppress
 from pathlib import Path
 
-from sheepfs import durable
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import command
+from sheepfs.runtime import durable
 
 AUTHORITY = "authority.crt"
 """The certificate of the cluster's authority; while another takes over, those of both."""

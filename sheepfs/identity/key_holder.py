@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDH
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from sheepfs import durable
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.cluster_key import KEY_BYTES, ClusterKey, SealError
 from sheepfs.identity.credentials import describe, read_certificate
@@ -30,6 +29,7 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, read_pem, write
 from sheepfs.identity.private_key import PublicKey, load_private
 from sheepfs.identity.roles import Role
 from sheepfs.identity.verification import CertificateError, verify
+from sheepfs.runtime import durable
 
 ROLES = (Role.NODE, Role.ADMIN)
 """The roles that get the cluster key."""

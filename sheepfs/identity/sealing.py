@@ -19,10 +19,10 @@ from itertools import count
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sheepfs import buffers
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import HEADER, HEADER_SIZE, Buffer, Header
 from sheepfs.kernels.lane import Ciphers
+from sheepfs.runtime import buffers
 
 KEY_SIZE = 16
 TAG_SIZE = 16

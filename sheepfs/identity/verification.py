@@ -12,7 +12,7 @@ from cryptography.exceptions import InvalidSignature
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.files import AUTHORITY, KEY, read_pem
 from sheepfs.identity.private_key import PublicKey, load_private
-from sheepfs.units import format_duration
+from sheepfs.runtime.units import format_duration
 
 
 class CertificateError(UsageError):

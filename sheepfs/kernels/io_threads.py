@@ -33,7 +33,7 @@ JOB_BYTES = 256 << 10
 MOST_JOBS = 256
 LARGE = 32 << 10
 REQUEST_COST = 8 << 10
-"""As in sheepfs.mount.lanes and sheepfs.scheduler, which a kernel may not import."""
+"""As in sheepfs.mount.lanes and sheepfs.runtime.scheduler, which a kernel may not import."""
 READ = struct.Struct("=6Q")
 """A packed `Read`."""
 REQUESTS, BYTES, TOTAL_COST, SAMPLE_AT_NS = range(4)

@@ -22,7 +22,6 @@ from operator import sub
 from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeAlias
 
-from sheepfs import syscalls
 from sheepfs.core import segment_view as layout
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
@@ -37,6 +36,7 @@ from sheepfs.core.segment_view import (
     WAYS,
 )
 from sheepfs.core.wire import Buffer
+from sheepfs.runtime import syscalls
 
 Ranges: TypeAlias = dict[int, tuple[int, int, int]]
 """Any key -> object, offset and length."""

@@ -50,7 +50,7 @@ from sheepfs.kernels.local_blocks import Ranges, Served
 BURST = 32
 LARGE = 32 << 10
 REQUEST_COST = 8 << 10
-"""As in sheepfs.mount.lanes and sheepfs.scheduler, which a kernel may not import."""
+"""As in sheepfs.mount.lanes and sheepfs.runtime.scheduler, which a kernel may not import."""
 READ = struct.Struct("=QQQQ")
 """The kernel's number of a request, its offset in the disk, its size, and the mask of its rows."""
 FH, FD, BEGAN_NS, LEFT, READS, CALLBACK = range(6)

@@ -47,7 +47,7 @@ MOST_FLUSHES = 256
 MOST_HELD_ACKS = 16
 """So many acknowledgements may wait for a flush; more would fill the VDI's share of the cache."""
 REQUEST_COST = 8 << 10
-"""As in sheepfs/scheduler.py."""
+"""As in sheepfs/runtime/scheduler.py."""
 IDLE, WRITING, BUSY = range(3)
 """The states of the log: no append is under way; a direct one is, which the lane may finish; or
 Python has to take the next step."""

@@ -41,12 +41,12 @@ from sheepfs.core.geometry import most_bytes_in, pool_of_layer, serial_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.metadata_export import least_layer_gap
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.quotas import Quotas
 from sheepfs.metadata.store import NO_ANSWER, PATIENCE_S, RETRY_S, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import Backoff, Draft
 from sheepfs.metadata.vdi_records import VdiChange
+from sheepfs.runtime.journal import Journal
 
 log = logging.getLogger(__name__)
 

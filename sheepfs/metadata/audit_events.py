@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 AUDITED = frozenset(("deleted", "purged", "resized", "rolled-back", "console"))
 

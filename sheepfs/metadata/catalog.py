@@ -29,7 +29,7 @@ from sheepfs.metadata.transfer import refuse_half_done
 from sheepfs.metadata.trash_records import TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
 from sheepfs.metadata.vdi_records import VdiRecords
-from sheepfs.tasks import wall_clock
+from sheepfs.runtime.tasks import wall_clock
 
 
 def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[str, str]:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
 from sheepfs.metadata.store import Revision, Store
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 
 REVISIONS_AT_ONCE = 999
 """With the overlap, what etcd sends in one reply."""

@@ -47,7 +47,7 @@ ASKED = 5
 ASK_TIMEOUT_S = 1.0
 
 Answer = Mapping[str, Any]
-"""A node's report on a client: `heard`, `ended`, `silent_s` (storaged.presence)."""
+"""A node's report on a client: `heard`, `ended`, `silent_s` (storaged.net.presence)."""
 Ask = Callable[[dict[str, Any]], Awaitable[list[Answer]]]
 
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import Op
-from sheepfs.tasks import gather
-from sheepfs.units import format_duration
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.units import format_duration
 
 if TYPE_CHECKING:
     from sheepfs.net.router import Router

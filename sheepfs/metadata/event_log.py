@@ -21,7 +21,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
 from sheepfs.metadata.audit_events import AUDITED
 from sheepfs.metadata.transactions import FIRST_NUMBER, Draft, Records
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 

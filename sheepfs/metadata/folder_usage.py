@@ -17,7 +17,7 @@ from sheepfs.core.names import DELETED
 from sheepfs.core.records import NameRecord, RetiredRecord, VdiRecord
 from sheepfs.metadata.transactions import Records
 from sheepfs.metadata.vm_sets import is_state_disk
-from sheepfs.turns import in_turns
+from sheepfs.runtime.turns import in_turns
 
 STATE_DISK_BYTES = 16 << 20
 """The largest state disk of a VM. A larger disk in their folder is a user's, and counts."""

@@ -16,7 +16,7 @@ from sheepfs.core.kv import KeyValue
 from sheepfs.metadata.change_feed import ChangeFeed
 from sheepfs.metadata.store import Revision
 from sheepfs.metadata.transactions import Records
-from sheepfs.turns import in_turns
+from sheepfs.runtime.turns import in_turns
 
 KEPT_S = 60.0
 """After a pause this long everything is reread: the changes might not fit into one reply."""

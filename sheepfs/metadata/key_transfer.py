@@ -20,7 +20,7 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import read_certificate
 from sheepfs.identity.key_holder import KeyHolder
 from sheepfs.net.link import Link, connect_node
-from sheepfs.tasks import gather, plain_errors
+from sheepfs.runtime.tasks import gather, plain_errors
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.folder_usage import FolderUsage, added_snapshots, count_snapshots
 from sheepfs.metadata.transactions import Charge, Draft, Records
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 MOST_MOVED = 1000
 """Names in a folder that is moved under a quota: one transaction has conditions on all of them."""

@@ -7,8 +7,8 @@ from sheepfs.core.records import RetiredRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.root_index import RootIndex
 from sheepfs.metadata.roots import Roots, gather
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 
 FEW_DISKS = 100
 """In a cluster of no more, all records are read."""

@@ -23,7 +23,7 @@ from sheepfs.core.kv import KeyValue, Put, Unchanged
 from sheepfs.metadata.change_feed import ChangeFeed
 from sheepfs.metadata.root_index import Entry, Kind, RootIndex
 from sheepfs.metadata.store import Revision, Store
-from sheepfs.turns import Turn, in_turns
+from sheepfs.runtime.turns import Turn, in_turns
 
 RECORDS_AT_ONCE = 100
 """Records decoded before other tasks get their turn: some milliseconds."""

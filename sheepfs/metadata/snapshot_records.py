@@ -27,7 +27,7 @@ from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
-from sheepfs.turns import in_turns
+from sheepfs.runtime.turns import in_turns
 
 REMEMBERED = 250_000
 """Snapshots whose VDI is remembered."""

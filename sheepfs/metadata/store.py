@@ -31,7 +31,7 @@ from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.tasks import plain_errors, sleep_about
+from sheepfs.runtime.tasks import plain_errors, sleep_about
 
 log = logging.getLogger(__name__)
 

@@ -23,8 +23,8 @@ from sheepfs.core.records import Record
 from sheepfs.metadata.clocks import CompareClocks, assume_agreement
 from sheepfs.metadata.merged_calls import MergedCalls
 from sheepfs.metadata.store import PATIENCE_S, Store
-from sheepfs.tasks import wall_clock
-from sheepfs.turns import in_turns
+from sheepfs.runtime.tasks import wall_clock
+from sheepfs.runtime.turns import in_turns
 
 log = logging.getLogger(__name__)
 

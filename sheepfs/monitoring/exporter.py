@@ -22,7 +22,7 @@ import trio
 
 from sheepfs.monitoring.exposition import CONTENT_TYPE, family
 from sheepfs.net.transport import TCP, Listener, Transport
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ import trio
 
 from sheepfs.core.quoting import message, printable
 from sheepfs.core.traffic import KINDS, Traffic
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 log = logging.getLogger(__name__)
 

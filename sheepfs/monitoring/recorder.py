@@ -22,7 +22,7 @@ from sheepfs.core.tallies import MINUTES, RINGS, TALLY_EVERY_S, Heading, Report,
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
-from sheepfs.tasks import wall_clock
+from sheepfs.runtime.tasks import wall_clock
 
 LONG_S = 0.25
 """The time of a request that takes this long counts as waiting."""

@@ -19,14 +19,12 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__, kernels, poller
+from sheepfs import __version__, kernels
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
-from sheepfs.host_settings import UNIT_VARIABLE
-from sheepfs.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
 from sheepfs.mount import background as daemon
@@ -39,7 +37,10 @@ from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.mount.workers import MAX_WORKERS, Workers, wait_until_unneeded
 from sheepfs.net.transport import TCP, Listener
-from sheepfs.service import (
+from sheepfs.runtime import poller
+from sheepfs.runtime.host_settings import UNIT_VARIABLE
+from sheepfs.runtime.journal import CLUSTER, Journal, check_version, create_file, peek
+from sheepfs.runtime.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
@@ -57,8 +58,8 @@ from sheepfs.service import (
     run_program,
     trial_directory,
 )
-from sheepfs.tasks import first_error
-from sheepfs.units import parse_count, parse_duration
+from sheepfs.runtime.tasks import first_error
+from sheepfs.runtime.units import parse_count, parse_duration
 
 log = logging.getLogger(__name__)
 

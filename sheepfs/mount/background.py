@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from sheepfs.core import quoting
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.monitoring.logs import TextFormatter, log_to
-from sheepfs.service import notify
+from sheepfs.runtime.service import notify
 
 log = logging.getLogger(__name__)
 

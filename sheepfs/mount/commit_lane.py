@@ -24,11 +24,11 @@ from sheepfs.mount.handles import Handle, Node
 from sheepfs.mount.replies import Answer
 from sheepfs.mount.stalled_requests import Request
 from sheepfs.net.link import Link
-from sheepfs.poller import Poller
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.sending import Sender
-from sheepfs.scheduler import REQUEST_COST, SMALL_COST
-from sheepfs.tasks import until_tick
+from sheepfs.runtime.poller import Poller
+from sheepfs.runtime.scheduler import REQUEST_COST, SMALL_COST
+from sheepfs.runtime.tasks import until_tick
 from sheepfs.volume.write_back import CONTENDED_AHEAD_COST, MOST_AHEAD
 
 TICK_S = lane.RUN_S

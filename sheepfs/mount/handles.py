@@ -25,7 +25,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.backend import Done, Namespace, OpenVolume, Sharing
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -35,8 +34,6 @@ from sheepfs.core.errors import (
     to_errno,
 )
 from sheepfs.core.holding import DEAD, Disk, Event, File, FileEvent
-from sheepfs.hold_table import FILES, LOCKS
-from sheepfs.journal import Journal
 from sheepfs.mount.appends import Appends
 from sheepfs.mount.askers import Askers, Caller
 from sheepfs.mount.holder import RETRY_S as RETRY_S
@@ -45,8 +42,11 @@ from sheepfs.mount.interrupts import Interrupts
 from sheepfs.mount.lanes import Lanes
 from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, denies_writers, means_writing
 from sheepfs.mount.processes import Processes
-from sheepfs.scheduler import Scheduler
-from sheepfs.tasks import gather
+from sheepfs.runtime.callbacks import OperationError, completion
+from sheepfs.runtime.hold_table import FILES, LOCKS
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.scheduler import Scheduler
+from sheepfs.runtime.tasks import gather
 
 log = logging.getLogger(__name__)
 

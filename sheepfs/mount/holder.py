@@ -16,7 +16,6 @@ from contextlib import contextmanager
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.core.backend import Done, OpenVolume, Sharing
 from sheepfs.core.errors import (
     FencedError,
@@ -28,8 +27,9 @@ from sheepfs.core.errors import (
     to_errno,
 )
 from sheepfs.core.holding import Disk, Event, Hold
-from sheepfs.hold_table import HoldTable
 from sheepfs.mount.askers import Askers
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.hold_table import HoldTable
 
 log = logging.getLogger(__name__)
 

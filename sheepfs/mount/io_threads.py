@@ -28,10 +28,10 @@ from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handle, Handles
 from sheepfs.mount.lanes import LARGE
 from sheepfs.mount.replies import Replies
-from sheepfs.poller import Poller
 from sheepfs.replication import local_segments
 from sheepfs.replication.local_segments import LocalNode
-from sheepfs.scheduler import REQUEST_COST, Turn
+from sheepfs.runtime.poller import Poller
+from sheepfs.runtime.scheduler import REQUEST_COST, Turn
 
 log = logging.getLogger(__name__)
 

@@ -66,7 +66,7 @@ class Kept(NamedTuple):
     device: int
     """/dev/fuse; not blocking."""
     journal: int
-    """The file of a `sheepfs.journal.Journal`."""
+    """The file of a `sheepfs.runtime.journal.Journal`."""
 
 
 class _Lock(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sheepfs.core.traffic import Traffic
-from sheepfs.scheduler import SMALL_COST, WRITE_WINDOW, Lane, Party, Scheduler
+from sheepfs.runtime.scheduler import SMALL_COST, WRITE_WINDOW, Lane, Party, Scheduler
 
 LARGE = 32 << 10
 """Reads and writes of more bytes have lanes of their own. Such writes are never batched."""

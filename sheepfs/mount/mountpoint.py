@@ -19,9 +19,9 @@ import stat
 import subprocess
 from pathlib import Path
 
-from sheepfs import mountinfo
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.mount.protocol import MAX_BACKGROUND
+from sheepfs.runtime import mountinfo
 
 log = logging.getLogger(__name__)
 

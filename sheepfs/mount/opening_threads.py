@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from sheepfs import mountinfo
+from sheepfs.runtime import mountinfo
 
 _RETRYING_CALLS = {"x86_64": ("2", "76", "257"), "aarch64": ("45", "56")}
 """open, truncate and openat: they walk the path again after ESTALE, and follow links. openat2 may

@@ -28,10 +28,10 @@ from sheepfs.mount.io_threads import IoThreads
 from sheepfs.mount.lanes import LARGE
 from sheepfs.net.lane_switch import LaneSwitch
 from sheepfs.net.link import Link
-from sheepfs.poller import Poller
 from sheepfs.replication.local_segments import Answer, LocalNode
 from sheepfs.replication.read_batches import ReadsFrame
-from sheepfs.scheduler import REQUEST_COST, Turn
+from sheepfs.runtime.poller import Poller
+from sheepfs.runtime.scheduler import REQUEST_COST, Turn
 
 RUN_PRICE = 8
 """With several busy disks, a new run costs about as much as so many requests do in Python."""

@@ -22,13 +22,13 @@ import trio
 
 from sheepfs.core.backend import Namespace
 from sheepfs.core.names import folder_of
-from sheepfs.journal import Journal
 from sheepfs.metadata.vm_sets import proxmox_vm
 from sheepfs.mount import opening_threads, worker_paths
 from sheepfs.mount.mountpoint import connection_at
 from sheepfs.mount.opening_threads import Opener
 from sheepfs.mount.worker_choice import FRONT, Server, choose
 from sheepfs.mount.workers import Worker, Workers
+from sheepfs.runtime.journal import Journal
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ from functools import partial
 
 import trio
 
-from sheepfs import poller
 from sheepfs.core.wire import Buffer
 from sheepfs.mount import bursts, protocol
 from sheepfs.mount.handles import code_of
 from sheepfs.mount.interrupts import Interrupts
+from sheepfs.runtime import poller
 
 log = logging.getLogger(__name__)
 

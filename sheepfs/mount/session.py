@@ -23,7 +23,6 @@ import pyfuse3
 import trio
 
 from sheepfs.core.backend import Namespace
-from sheepfs.journal import Journal
 from sheepfs.monitoring.logs import fields
 from sheepfs.mount import keeper, worker_paths, workers
 from sheepfs.mount import mountpoint as mountpoints
@@ -33,7 +32,8 @@ from sheepfs.mount.namespace import CREATE_MASK, Directory
 from sheepfs.mount.queue_limit import open_limit
 from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.tap import Tap, socketpair
-from sheepfs.tasks import tick_after
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.tasks import tick_after
 
 log = logging.getLogger(__name__)
 

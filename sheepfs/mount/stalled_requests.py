@@ -30,11 +30,11 @@ from functools import partial
 
 import trio
 
-from sheepfs import poller
 from sheepfs.mount.handles import Handle, Handles
 from sheepfs.mount.protocol import Fallocate
 from sheepfs.mount.qemu_callers import QemuCallers
 from sheepfs.mount.replies import Answer, Replies
+from sheepfs.runtime import poller
 
 TICK_S = 0.05
 """One timer serves all requests, so that a quick one sets none of its own."""

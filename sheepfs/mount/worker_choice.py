@@ -12,8 +12,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from sheepfs.core.holding import Disk
-from sheepfs.hold_table import FILES, HOLDS
-from sheepfs.journal import Document
+from sheepfs.runtime.hold_table import FILES, HOLDS
+from sheepfs.runtime.journal import Document
 
 FRONT = 0
 _MAY_HAVE_WRITES = (Disk.HELD, Disk.RELEASING, Disk.RESUMING)

@@ -14,7 +14,7 @@ import trio
 
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.mount.workers import Worker, Workers
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 log = logging.getLogger(__name__)
 

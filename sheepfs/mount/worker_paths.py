@@ -13,7 +13,7 @@ import os
 import re
 from pathlib import PurePath
 
-from sheepfs import mountinfo
+from sheepfs.runtime import mountinfo
 
 _WORKER = re.compile(r"(.+)\.sheepfs-workers/([1-9][0-9]*)", re.DOTALL)
 

@@ -23,12 +23,12 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.errors import UsageError
-from sheepfs.hold_table import FILES
-from sheepfs.host_settings import UNIT_VARIABLE
-from sheepfs.journal import CLUSTER, TIMELINE, Document, Journal, peek, position
 from sheepfs.mount import keeper, worker_paths
 from sheepfs.mount import mountpoint as mountpoints
-from sheepfs.tasks import gather, tick_after
+from sheepfs.runtime.hold_table import FILES
+from sheepfs.runtime.host_settings import UNIT_VARIABLE
+from sheepfs.runtime.journal import CLUSTER, TIMELINE, Document, Journal, peek, position
+from sheepfs.runtime.tasks import gather, tick_after
 
 log = logging.getLogger(__name__)
 

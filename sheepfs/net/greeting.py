@@ -31,7 +31,7 @@ from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Buffer, Header, Op
 from sheepfs.net.backoff import Backoff
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, Network
-from sheepfs.tasks import first_error
+from sheepfs.runtime.tasks import first_error
 
 DAEMON_LEVEL = {"batches": True, "commits": True, "reads": True}
 """How a daemon's greeting spells protocol level 1. Clients of 64228979 look for each key."""

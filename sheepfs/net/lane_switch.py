@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import monotonic
 
-from sheepfs.poller import Poller, Wait
+from sheepfs.runtime.poller import Poller, Wait
 
 RUNS_PER_REPLY = 4
 """Each reply that the lane carries pays for so many runs."""

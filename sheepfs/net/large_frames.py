@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
-from sheepfs import buffers
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header, Unsealed, decode
 from sheepfs.kernels.socket_queues import Deferred
+from sheepfs.runtime import buffers
 
 if TYPE_CHECKING:
     from sheepfs.identity.sealing import PayloadKey, Seal

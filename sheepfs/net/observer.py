@@ -31,7 +31,7 @@ from sheepfs.net.probe_budget import SICK_PER_S, SUSPECTED_S, Budget, Effort, Ha
 from sheepfs.net.probes import ECHO_BYTES, ECHOES, LOOK_EVERY_S, PROBE_TIMEOUT_S, SAMPLES, Probes
 from sheepfs.net.router import Router
 from sheepfs.net.sampling import Sample
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 MAX_SUSPECTS = 32
 REDIAL_TIMEOUT_S = 1.0

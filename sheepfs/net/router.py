@@ -38,8 +38,8 @@ from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
 from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.transport import TCP, Network
-from sheepfs.service import raise_open_files
-from sheepfs.tasks import plain_errors, sleep_about
+from sheepfs.runtime.service import raise_open_files
+from sheepfs.runtime.tasks import plain_errors, sleep_about
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
-from sheepfs import poller
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.socket_queues import Queue
 from sheepfs.net import socket_threads
+from sheepfs.runtime import poller
 
 if TYPE_CHECKING:
     from sheepfs.identity.credentials import Identity

@@ -14,7 +14,7 @@ from sheepfs.metadata.restored import refuse_lost_write, refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.net.link import Link
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 
 class Testimony(NamedTuple):

@@ -26,7 +26,7 @@ from time import monotonic
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
-from sheepfs import buffers, kernels, poller, syscalls
+from sheepfs import kernels
 from sheepfs.core import segment_view
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import local_blocks
@@ -35,7 +35,8 @@ from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.replication.cached_file import CachedFile
-from sheepfs.scheduler import REQUEST_COST
+from sheepfs.runtime import buffers, poller, syscalls
+from sheepfs.runtime.scheduler import REQUEST_COST
 
 log = logging.getLogger(__name__)
 

@@ -39,7 +39,7 @@ from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, Group, ObjectState, ObjectWrite, Replicas
 from sheepfs.replication.stalls import why_silent
 from sheepfs.replication.unflushed import ALL_LAYERS, Unflushed
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 log = logging.getLogger(__name__)
 

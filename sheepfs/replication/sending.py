@@ -18,8 +18,6 @@ from operator import attrgetter
 import trio
 from xxhash import xxh3_64_intdigest
 
-from sheepfs import poller
-from sheepfs.buffers import LARGE_BYTES
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import (
     BASE,
@@ -37,6 +35,8 @@ from sheepfs.net.link import Link, next_request, next_requests
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 from sheepfs.replication.stalls import why_silent
+from sheepfs.runtime import poller
+from sheepfs.runtime.buffers import LARGE_BYTES
 
 RETRY_S = 0.02
 BATCH_WRITES = MAX_WRITES

@@ -15,13 +15,13 @@ from dataclasses import dataclass
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.core.geometry import map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_writes import Housekeeping
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.tasks import plain_errors
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.copyonwrite import COPY_TRIES as COPY_TRIES
 from sheepfs.volume.copyonwrite import copy_in_place

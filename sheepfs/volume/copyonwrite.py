@@ -23,7 +23,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import CorruptError, SheepError, to_errno
 from sheepfs.core.geometry import (
     data_object,
@@ -37,6 +36,7 @@ from sheepfs.core.wire import Buffer
 from sheepfs.replication.object_writes import EQUAL, Housekeeping, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
+from sheepfs.runtime.callbacks import Completed, OperationError, completion
 from sheepfs.volume.pool_copies import PoolCopier
 from sheepfs.volume.side_layer import SideLayer
 from sheepfs.volume.vdimap import VdiMap

@@ -23,8 +23,8 @@ from sheepfs.core.map_page import PAGES_PER_OBJECT, owned
 from sheepfs.core.wire import MOST_STAT_IDS
 from sheepfs.replication.object_writes import Group
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)

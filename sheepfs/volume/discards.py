@@ -18,7 +18,6 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from sheepfs.callbacks import Completed, completion
 from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -32,8 +31,9 @@ from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.object_writes import Housekeeping, ObjectWrite
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.callbacks import Completed, completion
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher

@@ -14,12 +14,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
-from sheepfs.callbacks import Completed
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.geometry import OBJECT_SIZE, index_of
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import Completed
 from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.recording import LiveRecord

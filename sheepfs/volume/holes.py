@@ -22,7 +22,7 @@ from sheepfs.core.geometry import (
     data_object,
     object_count,
 )
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from sheepfs.volume.vdimap import VdiMap
 
 Extents = Callable[[int], Awaitable[bytes]]

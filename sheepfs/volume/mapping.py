@@ -15,7 +15,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import Completed, completion
 from sheepfs.core.errors import (
     CorruptError,
     ObjectNotFoundError,
@@ -28,7 +27,8 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_writes import Housekeeping
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import for_each
+from sheepfs.runtime.callbacks import Completed, completion
+from sheepfs.runtime.tasks import for_each
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured
 from sheepfs.volume.copyonwrite import can_copy_in_place

@@ -29,7 +29,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from sheepfs.volume.vdimap import VdiMap
 
 _UNTOLD = 0xFFFF

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, index_of
 from sheepfs.core.runs import bit_ranges
@@ -32,8 +31,9 @@ from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
-from sheepfs.scheduler import REQUEST_COST, Lane, Party, Scheduler
-from sheepfs.tasks import for_each
+from sheepfs.runtime.callbacks import Completed, OperationError, completion
+from sheepfs.runtime.scheduler import REQUEST_COST, Lane, Party, Scheduler
+from sheepfs.runtime.tasks import for_each
 
 PIECE_BLOCKS = 128
 LONGEST_HOLE_BLOCKS = 16

@@ -20,9 +20,6 @@ from typing import Any
 
 import trio
 
-from sheepfs import poller
-from sheepfs.buffers import LARGE_BYTES, zeros
-from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
@@ -39,6 +36,9 @@ from sheepfs.kernels.local_blocks import Ranges, Served
 from sheepfs.kernels.mount_lane import MapLease, ObjectLease
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.stalls import StallWatch
+from sheepfs.runtime import poller
+from sheepfs.runtime.buffers import LARGE_BYTES, zeros
+from sheepfs.runtime.callbacks import Completed, in_task
 from sheepfs.volume.holes import seek
 from sheepfs.volume.vdimap import VdiMap
 

@@ -20,7 +20,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, object_count
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, LockGoneError
 from sheepfs.replication.replicator import Replicator
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.measuring import UsedSpace
 from sheepfs.volume.stamping import Stamps

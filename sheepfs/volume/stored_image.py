@@ -37,7 +37,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import parse_pages
 from sheepfs.core.runs import bit_ranges, runs
 from sheepfs.core.stored_map import Objects, filled_blocks, read_pages
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 IN_FLIGHT = 8
 """Objects asked for at the same time."""

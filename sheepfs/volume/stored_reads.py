@@ -22,7 +22,6 @@ from typing import Protocol, TypeVar
 
 import trio
 
-from sheepfs.callbacks import in_task
 from sheepfs.core.backend import ReadDone, Reads, ReadsDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
@@ -36,6 +35,7 @@ from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.runtime.callbacks import in_task
 from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.read_lease import READER_LEASE_S, Lease
 from sheepfs.volume.reading import MapReader, failed

@@ -14,11 +14,11 @@ import trio
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.write_cache import WriteCache
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.unstored import Unstored
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_back import WriteBack
-from sheepfs.write_cache import WriteCache
 
 log = logging.getLogger(__name__)
 

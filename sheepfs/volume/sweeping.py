@@ -19,7 +19,7 @@ from sheepfs.core.wire import USAGE
 from sheepfs.net.router import Router
 from sheepfs.replication.inventory import usage_of
 from sheepfs.replication.replicator import SEQUENCE_BITS, Replicator
-from sheepfs.tasks import for_each
+from sheepfs.runtime.tasks import for_each
 from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)

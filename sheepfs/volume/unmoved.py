@@ -17,10 +17,10 @@ import errno
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from sheepfs.callbacks import Completed
 from sheepfs.core.geometry import data_object, pool_of_layer
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import Completed
 from sheepfs.volume.copyonwrite import Change, Changing, CopyOnWrite
 from sheepfs.volume.side_layer import SideLayer
 from sheepfs.volume.vdimap import VdiMap

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK
-from sheepfs.journal import HELD, Journal
+from sheepfs.runtime.journal import HELD, Journal
 
 
 class Unstored:

@@ -24,8 +24,8 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, format_pages, owned, parse_pages
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stored_map import Objects, filled_blocks, read_pages
-from sheepfs.tasks import gather
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.turns import Turn
 
 PAGES_PER_LOAD = 16
 """Pages read at once: 64 KiB, the map of 32 GiB."""

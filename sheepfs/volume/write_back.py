@@ -27,12 +27,12 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
-from sheepfs.scheduler import REQUEST_COST, WRITE_WINDOW
+from sheepfs.runtime.scheduler import REQUEST_COST, WRITE_WINDOW
+from sheepfs.runtime.write_cache import Unfinished, WriteCache
 from sheepfs.volume.cacheable import LARGEST as LARGEST
 from sheepfs.volume.cacheable import cacheable
 from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher
-from sheepfs.write_cache import Unfinished, WriteCache
 
 log = logging.getLogger(__name__)
 

@@ -30,11 +30,11 @@ from sheepfs.core.room import NEARLY_FULL
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
+from storaged.net.server import Client
 from storaged.replica import comparison
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.replica.segment_sharing import Check, Places
-from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
 from storaged.store.packed import PackLostError

@@ -29,14 +29,14 @@ from sheepfs.core.node_status import REMOVAL_AWAITS
 from sheepfs.core.restore import HELD
 from sheepfs.core.splitting import ancestors, children, count_of_pack, stripe_of
 from sheepfs.core.wire import Buffer, Header, Op
-from sheepfs.tasks import gather
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.turns import Turn
 from storaged.cold.pack_format import copies_of_pack, pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_count import ShardCount, Shards
 from storaged.cold.shards import ShardName
+from storaged.net.server import Client
 from storaged.replica.replica import Replica
-from storaged.server import Client
 
 TIMEOUT_S = 30.0
 AT_ONCE = 2_000

@@ -50,8 +50,8 @@ from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Op
 from sheepfs.net.object_lists import list_objects
-from sheepfs.tasks import gather
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.turns import Turn
 from storaged.cold.adoption import Adoption
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.packer import Packer, Users

@@ -25,7 +25,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import Code, ColdPool, Stripe
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import CHUNK_BLOCKS, pool_of_pack
 from storaged.cold.page_decoder import PageDecoder

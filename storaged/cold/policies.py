@@ -16,7 +16,7 @@ from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.records import LayerRecord
 from sheepfs.metadata.catalog import Catalog
-from storaged.settings import POLL_S, follow
+from storaged.membership.settings import POLL_S, follow
 
 REMEMBERED = 100_000
 """Layers whose VDI is remembered."""

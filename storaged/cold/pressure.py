@@ -10,7 +10,7 @@ import trio
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import NEARLY_FULL, room_of
 from sheepfs.core.wire import Op
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from storaged.replica.replica import Replica
 
 KNOWN_S = 10.0

@@ -15,8 +15,8 @@ from typing import TypeAlias
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import MAX_READS, REPLY, Buffer, Header, Op
-from storaged.client import Client
 from storaged.cold.shards import BlockName, ShardStore
+from storaged.net.client import Client
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.requests import TASK_BYTES
 

@@ -20,7 +20,7 @@ from sheepfs.core.wire import (
     FLAG_VERIFY,
     Op,
 )
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import Frees, ShardServer, open_pool
 from storaged.cold.shards import ShardName

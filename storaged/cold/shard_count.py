@@ -17,8 +17,8 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.splitting import stripe_of
 from sheepfs.core.stripes import ColdPool
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_search import AT_ONCE, up_nodes

@@ -37,7 +37,7 @@ from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.map_delta import changed_rows
 from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.stripes import ColdPool, Stripe
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_repair import ShardRepair
@@ -180,7 +180,7 @@ class ShardRecovery:
     # -- what others are told -----------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Return damage and gaps, for STATUS; see `sheepfs.api.analysis.shard_gaps`."""
+        """Return damage and gaps, for STATUS; see `sheepfs.admin.nodes.shard_gaps`."""
         self._take_surprises()
         me, repair = self._gate.node, self._repair
         damaged = {name.group for name in repair.damaged - repair.beyond_repair.keys()}

@@ -18,7 +18,7 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import DiskError, ObjectNotFoundError, SheepError
 from sheepfs.core.stripes import Stripe
-from sheepfs.tasks import for_each
+from sheepfs.runtime.tasks import for_each
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.page_decoder import PageDecoder, decoder_of

@@ -44,9 +44,9 @@ from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of
 from storaged.cold.shard_blocks import ShardBlocks
 from storaged.cold.shards import ShardName, ShardStore
 from storaged.cold.slices import IN_LOOP, NO_DATA, Slice, Span
+from storaged.net.server import Client, Handler, json_object
 from storaged.replica.damage import SHARD
 from storaged.replica.replica import Replica
-from storaged.server import Client, Handler, json_object
 from storaged.store.format import cluster_hash
 
 LISTED = 2_000

@@ -18,8 +18,8 @@ from sheepfs.core.errors import DiskError, SheepError
 from sheepfs.core.wire import Buffer, Header
 from storaged.cold.shards import ShardStore, directory_of
 from storaged.cold.usage import SETTLED_S
+from storaged.net.server import Client, Handler
 from storaged.replica.replica import Replica
-from storaged.server import Client, Handler
 
 PATIENCE_S = 0.3
 """How long a request waits for a look: a disk that hangs must not silence STATUS."""

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.stripes import Code, Slot, Stripe
-from sheepfs.tasks import gather
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.turns import Turn
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_search import Place, up_nodes
 from storaged.cold.shards import ShardName

@@ -27,7 +27,7 @@ from sheepfs.core.heartbeat import is_full_mesh
 from sheepfs.core.splitting import groups_of_stripe
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from storaged.cold.adoption import Adoption
 from storaged.cold.block_reader import BlockReader
 from storaged.cold.census import Census, Group
@@ -38,9 +38,9 @@ from storaged.cold.packer import Packer
 from storaged.cold.policies import Policies
 from storaged.cold.pressure import Pressure
 from storaged.cold.shard_client import ShardClient
+from storaged.net.server import Handler
 from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
-from storaged.server import Handler
 
 log = logging.getLogger(__name__)
 

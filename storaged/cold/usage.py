@@ -30,12 +30,12 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.pack_usage import PAGE, PackSize, Remains, StripeUse
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
+from storaged.net.server import Client
 from storaged.replica.replica import Replica
-from storaged.server import Client
 
 STRIPES_AT_ONCE = 32
 SAMPLE = 4

@@ -17,7 +17,7 @@ from sheepfs.core.curves import HOUR, CurvePoint, Curves, due, extended, point
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.net.router import Router
-from sheepfs.tasks import wall_clock
+from sheepfs.runtime.tasks import wall_clock
 from storaged.leader.statuses import ask_others
 
 log = logging.getLogger(__name__)

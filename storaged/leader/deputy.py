@@ -19,7 +19,7 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.outliers import probers
 from sheepfs.core.records import LeaderRecord
 from sheepfs.net.router import Router
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from storaged.leader.liveness import LATELY_S
 
 LOOK_EVERY_S = 0.5

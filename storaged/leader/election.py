@@ -28,7 +28,7 @@ from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, LeaderRecord
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
 from sheepfs.metadata.stored_map import read_map
-from sheepfs.tasks import tick_after
+from sheepfs.runtime.tasks import tick_after
 from storaged.leader.complaints import Complaints
 from storaged.leader.ejection import lags
 from storaged.leader.liveness import Liveness

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 READ_EVERY_S = 120.0
 READINGS = 5

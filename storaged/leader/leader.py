@@ -37,7 +37,7 @@ from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.stored_map import write_map
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.recovery.hold import awaited
-from sheepfs.tasks import wall_clock
+from sheepfs.runtime.tasks import wall_clock
 from storaged.leader.complaints import Complaints
 from storaged.leader.counter_watch import CounterWatch
 from storaged.leader.decider import Decider

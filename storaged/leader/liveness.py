@@ -22,7 +22,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import AliveRecord
 from sheepfs.core.votes import count_votes
 from sheepfs.net.backoff import Backoff
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from storaged.leader.decision import as_in_map, leaves_doubtful
 from storaged.leader.reachability import SILENT_AFTER_S, Outcome, Reachability, Run
 from storaged.leader.standing import may_lead, voters

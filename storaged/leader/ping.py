@@ -20,7 +20,7 @@ from sheepfs.net.link import Link
 from sheepfs.net.probes import ECHO_BYTES
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 _GIVE_UP_S = 30.0
 """The caller's deadline comes first; this only keeps a forgotten call from lasting for ever."""

@@ -17,7 +17,7 @@ from functools import partial
 import trio
 
 from sheepfs.core.placement import AnyCandidate, Plan, Rows, placing, plan_now
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 
 AT_ONCE = 1536
 """A pool with at most so many copies or shards of groups is placed within the decision."""

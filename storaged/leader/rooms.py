@@ -14,7 +14,7 @@ from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.room import Room, Usage, portions, room_of, usage_of
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from storaged.leader.pause_watch import PauseWatch
 from storaged.leader.statuses import ask_nodes, ask_others
 from storaged.membership.log_positions import LogPositions

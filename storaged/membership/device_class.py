@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from sheepfs import mountinfo
 from sheepfs.core.clustermap import HDD, SSD
+from sheepfs.runtime import mountinfo
 
 SYSFS = Path("/sys")
 MOUNTS = mountinfo.TABLE

@@ -20,7 +20,7 @@ from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata import restored
 from sheepfs.metadata.store import Store
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 log = logging.getLogger(__name__)
 

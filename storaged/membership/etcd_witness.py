@@ -21,7 +21,7 @@ from sheepfs.core.errors import SheepError, ShortageError
 from sheepfs.core.seen import EtcdMemory
 from sheepfs.metadata.history import LAST_WRITE
 from sheepfs.metadata.store import Store
-from sheepfs.tasks import tick_after
+from sheepfs.runtime.tasks import tick_after
 
 NOTE = "etcd-memory"
 FORMAT = 1

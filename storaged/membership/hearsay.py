@@ -28,7 +28,7 @@ from sheepfs.metadata.store import Store
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
 from sheepfs.net.router import Router
-from storaged.refusals import Refusals, Refused
+from storaged.net.refusals import Refusals, Refused
 
 log = logging.getLogger(__name__)
 

@@ -36,7 +36,7 @@ from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, LeaseKeep
 from sheepfs.metadata.stored_map import read_map
 from sheepfs.metadata.transfer import refuse_half_done
 from sheepfs.monitoring.logs import Complaint
-from storaged.settings import follow
+from storaged.membership.settings import follow
 
 log = logging.getLogger(__name__)
 

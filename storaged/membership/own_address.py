@@ -12,7 +12,7 @@ import trio
 from sheepfs.core.clustermap import endpoint
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.monitoring.logs import fields
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 from storaged.membership.membership import Announcer
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from sheepfs.core.records import NodeWish
 from sheepfs.metadata.node_places import put_place, read_places
 from sheepfs.metadata.store import Store
 from sheepfs.metadata.transactions import Records
-from sheepfs.service import own_unit
+from sheepfs.runtime.service import own_unit
 from storaged.membership.drive_report import encryption_of, identify_drive
 
 

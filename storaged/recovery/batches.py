@@ -32,7 +32,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of
 from sheepfs.core.runs import bits_of, ranges, set_bits
 from sheepfs.core.wire import FLAG_YIELD, Op
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.recovery.backoff import Backoff
 from storaged.recovery.fetcher import YIELD_S
 from storaged.recovery.index_trust import trusts_object

@@ -13,7 +13,7 @@ import trio
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import FLAG_YIELD, Header
-from sheepfs.scheduler import REQUEST_COST
+from sheepfs.runtime.scheduler import REQUEST_COST
 from storaged.recovery.backoff import Backoff
 from storaged.recovery.index_trust import trusts_object
 from storaged.replica.pacing import PIECE

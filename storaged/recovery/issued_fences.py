@@ -8,7 +8,7 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, VdiRecord
 from sheepfs.metadata.store import Store
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 
 
 async def issued_fences(store: Store, keys: Keys) -> dict[int, int]:

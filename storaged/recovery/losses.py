@@ -19,7 +19,7 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import DiskError, NoSpaceError, ShortageError
 from sheepfs.core.outage import awaited, last_members
 from sheepfs.monitoring.logs import fields
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.replica import comparison
 from storaged.replica.damage import DAMAGED
 from storaged.replica.local import Local

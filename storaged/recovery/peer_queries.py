@@ -12,9 +12,9 @@ from sheepfs.core.splitting import Group
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
+from storaged.net.server import Client
 from storaged.replica.gate import Refusal
 from storaged.replica.replica import Replica
-from storaged.server import Client
 
 
 class Holdings(NamedTuple):

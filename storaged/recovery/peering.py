@@ -50,7 +50,7 @@ from sheepfs.core.wire import FLAG_SALVAGE
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.recovery.losses import Losses
 from storaged.recovery.peer_queries import Holdings, holdings_of
 from storaged.replica.replica import Replica

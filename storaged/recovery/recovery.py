@@ -42,8 +42,8 @@ from sheepfs.core.pools import copies_in
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 from storaged.recovery.backoff import Backoff
 from storaged.recovery.batches import Batch, Window
 from storaged.recovery.fetcher import Fetcher

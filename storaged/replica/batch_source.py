@@ -12,12 +12,12 @@ import trio
 from sheepfs.core.errors import ProtocolError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import FLAG_YIELD, Buffer, Header
+from storaged.net.server import Client
 from storaged.replica.batch_format import decode_request, encode_reply
 from storaged.replica.gate import Refusal
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer, Work, batch_cost, objects_in_piece
 from storaged.replica.requests import Requests
-from storaged.server import Client
 from storaged.store.rows import PeerCopy
 
 HELD_PATIENCE_S = 0.1

@@ -15,11 +15,12 @@ from typing import TypeAlias
 
 import trio
 
-from sheepfs import kernels, poller
+from sheepfs import kernels
 from sheepfs.core.checksums import BLOCK_SLICES
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import block_reads
 from sheepfs.kernels.block_reads import MOST_ROWS, ROW, read_blocks
+from sheepfs.runtime import poller
 from storaged.replica.local import Local
 from storaged.store.disk import FileDisk, prefetcher
 

@@ -13,7 +13,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Header, Op
 from sheepfs.kernels.node_commits import NodeLease, Shared, StoreLease
-from storaged.client import Client
+from storaged.net.client import Client
 from storaged.replica.replica import Replica
 from storaged.store.fast_path import Lender
 

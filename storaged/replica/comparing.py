@@ -26,6 +26,7 @@ from sheepfs.core.wire import (
     Header,
     Op,
 )
+from storaged.net.server import Client
 from storaged.replica import comparison
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
@@ -35,7 +36,6 @@ from storaged.replica.pacing import Pacer, Work
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import SMALL
 from storaged.replica.trust import Trust
-from storaged.server import Client
 from storaged.store.doubts import Doubts
 from storaged.store.entry import StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE

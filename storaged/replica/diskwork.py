@@ -19,8 +19,8 @@ from typing import Any, TypeAlias, TypeVar, TypeVarTuple, cast
 import outcome
 import trio
 
-from sheepfs import poller
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime import poller
 from storaged.replica.stillness import Stillness
 from storaged.store.disk import Activity
 

@@ -14,10 +14,10 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.object_lists import FENCES_PIECE
 from storaged.membership.hearsay import Hearsay
+from storaged.net.server import Client
 from storaged.replica.gate import Refusal, check_write_token
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
-from storaged.server import Client
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.store.store import Store
 
 

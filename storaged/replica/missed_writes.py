@@ -16,11 +16,11 @@ import trio
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.link import Link, next_request
+from storaged.net.server import Client
 from storaged.replica.joining import Join
 from storaged.replica.local import TIMEOUT_S, Local
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import Resyncer
-from storaged.server import Client
 
 
 class MissedWrites:

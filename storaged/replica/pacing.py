@@ -17,8 +17,8 @@ import trio
 
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.scheduler import ACTIVE_S, REQUEST_COST, Lane, Party, Scheduler, Turn
-from storaged.disk_queues import PlanPreload, Sharing
+from sheepfs.runtime.scheduler import ACTIVE_S, REQUEST_COST, Lane, Party, Scheduler, Turn
+from storaged.net.disk_queues import PlanPreload, Sharing
 from storaged.replica.pace import Bandwidth
 from storaged.store.fast_path import FastPath
 from storaged.store.workers import LONE_ROUND_S, LONE_SLICE_S, Chore

@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from sheepfs.core.errors import CorruptError, SheepError
 from sheepfs.core.wire import Buffer, Header, Op
+from storaged.net.server import Client
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
-from storaged.server import Client
 from storaged.store.packed import Needs
 
 

@@ -22,7 +22,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_
 from sheepfs.core.runs import bit_ranges, bits_equal, bits_of, bits_where
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.store import rows
 from storaged.store.entry import is_vague
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum

@@ -16,7 +16,7 @@ from functools import partial
 import trio
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.disk_queues import Preload
+from storaged.net.disk_queues import Preload
 from storaged.replica.block_loader import BlockLoader
 from storaged.replica.edge_reads import EdgeReads, edges_of
 from storaged.replica.local import Local

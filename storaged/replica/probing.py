@@ -9,9 +9,9 @@ import trio
 from sheepfs.core.errors import DiskError
 from sheepfs.core.wire import FLAG_DISK, FLAG_PACED, Buffer, Header
 from sheepfs.net.probe_budget import Turns
+from storaged.net.server import Client
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
-from storaged.server import Client
 from storaged.store.disk_probe import probe_disk
 
 MAX_ECHO_BYTES = 128 << 10

@@ -25,9 +25,9 @@ from sheepfs.kernels.block_reads import Ring
 from sheepfs.kernels.lane import Events, StreamLease
 from sheepfs.kernels.node_lane import CLIENT, LEFT, VDI, DiskLease
 from sheepfs.net.lane_switch import LaneSwitch
-from sheepfs.poller import Poller
-from sheepfs.scheduler import REQUEST_COST, Turn
-from storaged.client import Client
+from sheepfs.runtime.poller import Poller
+from sheepfs.runtime.scheduler import REQUEST_COST, Turn
+from storaged.net.client import Client
 from storaged.replica.commit_lane import CommitLane
 from storaged.replica.replica import Replica
 

@@ -17,12 +17,12 @@ from typing import NamedTuple, TypeVarTuple
 
 import trio
 
-from sheepfs import buffers
 from sheepfs.core.errors import RecoveringError, SheepError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header
+from sheepfs.runtime import buffers
+from storaged.net.server import Client
 from storaged.replica.gate import Refusal
-from storaged.server import Client
 from storaged.store.waiting import NotReadyError
 
 log = logging.getLogger(__name__)

@@ -24,7 +24,7 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE
 from sheepfs.net.pack_usage import ObjectUse
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.replica import patching
 from storaged.replica.inventory import inventory
 from storaged.replica.layouts import Layout

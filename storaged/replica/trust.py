@@ -17,6 +17,7 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, Status
 from sheepfs.core.geometry import describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
+from storaged.net.server import Client
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
@@ -24,7 +25,6 @@ from storaged.replica.missed_writes import MissedWrites
 from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import Resyncer
-from storaged.server import Client
 from storaged.store.entry import sibling
 from storaged.store.packed import PackLostError, PacksNeededError
 from storaged.store.waiting import NotReadyError

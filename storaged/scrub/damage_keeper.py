@@ -25,9 +25,10 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import WHOLE_GROUP, Entry, parse_entries, tell
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.net.server import Client, json_object
 from storaged.recovery.issued_fences import issued_fences
 from storaged.recovery.losses import accept_losses
 from storaged.replica import damage
@@ -43,7 +44,6 @@ from storaged.replica.damage import (
 from storaged.replica.replica import Replica
 from storaged.scrub import examining, selfcheck
 from storaged.scrub.agreement import Agreement
-from storaged.server import Client, json_object
 from storaged.store.rewind import is_void
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from sheepfs.core.wire import Op
 from sheepfs.core.withheld import is_intact
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import ALL_BLOCKS, BadBlocks
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
 from storaged.replica import comparison
 from storaged.replica.damage import DAMAGED, LOST_PACK, Group
 from storaged.replica.replica import Replica

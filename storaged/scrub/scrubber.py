@@ -27,6 +27,8 @@ from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.membership.settings import Setting
+from storaged.net.server import Client, json_object
 from storaged.replica.damage import OF_OBJECTS
 from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
@@ -45,8 +47,6 @@ from storaged.scrub.schedule import (
 )
 from storaged.scrub.selfcheck import SelfCheck
 from storaged.scrub.timetable import Timetable
-from storaged.server import Client, json_object
-from storaged.settings import Setting
 
 log = logging.getLogger(__name__)
 

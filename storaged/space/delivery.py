@@ -21,8 +21,8 @@ from sheepfs.core.geometry import pool_of, pool_of_layer
 from sheepfs.core.pools import copies_in
 from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
-from sheepfs.tasks import for_each
-from sheepfs.turns import in_turns
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import in_turns
 from storaged.space.live import Order
 from storaged.space.removal import Removal, RemovalCounts, encode_order
 

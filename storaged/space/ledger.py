@@ -22,7 +22,7 @@ import trio
 
 from sheepfs.metadata.root_index import Entry, Kind, RootIndex
 from sheepfs.metadata.store import Revision
-from sheepfs.turns import in_turns
+from sheepfs.runtime.turns import in_turns
 
 ROUTINE_S = 3600.0
 """A disk that changes gets a look this often: overwriting frees objects without a request."""

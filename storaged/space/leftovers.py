@@ -21,8 +21,8 @@ from sheepfs.core.geometry import describe_oid, layer_of, serial_of
 from sheepfs.core.pools import class_of_pool, copies_in
 from sheepfs.core.spread import places_for
 from sheepfs.net.object_lists import list_objects
-from sheepfs.tasks import sleep_about
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import sleep_about
+from sheepfs.runtime.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.store.waiting import when_ready
 

@@ -23,8 +23,8 @@ from sheepfs.core.geometry import data_object, map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.metadata.root_index import Entry, Kind
 from sheepfs.metadata.roots import BUILDING_PATIENCE_S, BUILDING_POLL_S, RootReader, root_map
-from sheepfs.tasks import for_each
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import for_each
+from sheepfs.runtime.turns import Turn
 from storaged.space.families import FamilyReading
 from storaged.space.ledger import FEW_DISKS, FamilyLedger, Ledger, Ordered
 from storaged.space.live import Indexes, Live, Order

@@ -27,11 +27,11 @@ from sheepfs.core.geometry import describe_oid, is_map_object, layer_of, pg_of, 
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.tasks import sleep_about
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import sleep_about
+from sheepfs.runtime.turns import Turn
 from storaged.cold.shard_quarantine import ShardQuarantine
+from storaged.membership.settings import Setting
 from storaged.replica.replica import Replica
-from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.families import FamilyReading
 from storaged.space.leftovers import Leftovers, is_whole

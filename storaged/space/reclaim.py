@@ -29,7 +29,7 @@ from sheepfs.metadata.root_index import RootIndex
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.router import Router
 from sheepfs.recovery.hold import release_if_settled
-from sheepfs.tasks import for_each, sleep_about
+from sheepfs.runtime.tasks import for_each, sleep_about
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica
 from storaged.space.delivery import Delivery, Outcome

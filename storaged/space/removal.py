@@ -21,12 +21,12 @@ from sheepfs.core.errors import RetryableError, ShortageError, UsageError
 from sheepfs.core.geometry import index_of, is_map_object
 from sheepfs.core.restore import HELD
 from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
-from sheepfs.turns import Turn
-from storaged.disk_queues import REMOVAL_COST
+from sheepfs.runtime.turns import Turn
+from storaged.net.disk_queues import REMOVAL_COST
+from storaged.net.server import Client
 from storaged.replica.inventory import inventory
 from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
-from storaged.server import Client
 from storaged.space.live import LiveIndexes, Order
 from storaged.store.waiting import change_if
 

@@ -27,11 +27,11 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
-from sheepfs.turns import Turn
+from sheepfs.runtime.turns import Turn
+from storaged.net.server import Client, json_object
 from storaged.replica import comparison
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
-from storaged.server import Client, json_object
 from storaged.space.pinned_copies import PinnedCopies
 from storaged.store.entry import PutAside, quarantined
 from storaged.store.format import (

@@ -26,10 +26,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 
-from sheepfs import syscalls
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
+from sheepfs.runtime import syscalls
 from storaged.store import extent_map, file_systems
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from sheepfs import mountinfo
+from sheepfs.runtime import mountinfo
 
 BTRFS = 0x9123683E
 COPY_ON_WRITE = frozenset({BTRFS, 0x2FC12FC1, 0xCA451A4E})

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from sheepfs.host_settings import index_cache_bytes
+from sheepfs.runtime.host_settings import index_cache_bytes
 
 INDEX_CACHE = "SHEEPFS_INDEX_CACHE_MIB"
 _HOST_SHARE = 1 / 128

@@ -31,8 +31,8 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import format_pages, parse_pages
 from sheepfs.core.pools import class_of_pool
 from sheepfs.core.timeline import Numbers
-from sheepfs.tasks import plain_errors
-from sheepfs.turns import Turn
+from sheepfs.runtime.tasks import plain_errors
+from sheepfs.runtime.turns import Turn
 from storaged.store import rows
 from storaged.store.store import Store
 from storaged.store.waiting import when_ready

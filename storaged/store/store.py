@@ -25,10 +25,10 @@ from contextlib import AbstractContextManager, suppress
 import trio
 from xxhash import xxh32_intdigest
 
-from sheepfs import poller
 from sheepfs.core.errors import CorruptError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, is_map_object, serial_of
 from sheepfs.core.room import Room
+from sheepfs.runtime import poller
 from storaged.store import rows
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.directory import Directory

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ageing.growth import Figures
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import Client
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import Client
 
 
 class Usage(NamedTuple):

@@ -17,10 +17,13 @@ from ageing import growth
 from ageing.model import Image
 from ageing.oracle import Oracle, until
 from ageing.site import File, Site
-from sheepfs.api import attachments, cold_pools, nodes, settings, snapshots, trash, vdis
-from sheepfs.api.backups import pruning, reading, sending, targets
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import manage, running
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.targets import pruning, reading, sending, targets
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base import settings
+from sheepfs.admin.cold import pools
+from sheepfs.admin.disks import attachments, snapshots, trash, vdis
+from sheepfs.admin.nodes import nodes
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
 from sheepfs.core.names import snapshot_file
 
@@ -65,7 +68,7 @@ class Workload:
         await self._create(self._golden, FILES)
         await site.wait_whole()
         await settings.QUARANTINE.change(client.session, keep_s=0.0)  # Its hour is skipped.
-        await cold_pools.create_pool(client.session, POOL, code="2+1", yes=True)
+        await pools.create_pool(client.session, POOL, code="2+1", yes=True)
         await self._pack(ARCHIVE)
         await targets.add(client, TARGET, f"{site.directory}/target", f"{site.directory}/key")
         hourly = manage.define([DB], every_s=3600, time_zone="UTC", keep=site.keep)
@@ -305,10 +308,10 @@ class Workload:
     @asynccontextmanager
     async def _packing(self, disk: str) -> AsyncIterator[None]:
         """Pack a disk, and go on packing in the block. Other deletions get no room for packs."""
-        await cold_pools.set_paused(self._client.session, False)
+        await pools.set_paused(self._client.session, False)
         await vdis.set_cold(self._client, disk, POOL, after_s=0, now=True)
         yield
-        await cold_pools.set_paused(self._client.session, True)
+        await pools.set_paused(self._client.session, True)
 
     async def _pack(self, disk: str) -> None:
         async with self._packing(disk):

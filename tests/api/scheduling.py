@@ -7,11 +7,11 @@ from dataclasses import replace
 import trio
 
 from api.simulated import MIB
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import manage, status
-from sheepfs.api.services.scheduler import Scheduler
-from sheepfs.tasks import plain_errors
+from sheepfs.admin.backup.schedules import manage, status
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor.guests import Hypervisor
+from sheepfs.admin.services.scheduler import Scheduler
+from sheepfs.runtime.tasks import plain_errors
 
 
 async def add(client, name="s", patterns=("*",), every_s=10, **options):

@@ -7,8 +7,8 @@ from functools import wraps
 
 import pytest
 
-from sheepfs.api.client import Client
-from sheepfs.api.open_vdi import open_vdi
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks.open_vdi import open_vdi
 from sheepfs.core.errors import SheepError
 from sim.two_hosts import Two, tell_two
 

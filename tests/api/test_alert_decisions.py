@@ -5,12 +5,18 @@ from dataclasses import replace
 import pytest
 
 from fakes.health_facts import NOW, cluster, facts, members
-from sheepfs.api.alerts import conditions
-from sheepfs.api.alerts.conditions import of_backup
-from sheepfs.api.alerts.ledger import KEEP_RESOLVED_S, MOST_ALERTS, Debouncer, Ledger, Progress
-from sheepfs.api.alerts.messages import compose
-from sheepfs.api.checks.muting import Mute, apply_mutes
-from sheepfs.api.checks.verdict import judge
+from sheepfs.admin.health.alerts import conditions
+from sheepfs.admin.health.alerts.conditions import of_backup
+from sheepfs.admin.health.alerts.ledger import (
+    KEEP_RESOLVED_S,
+    MOST_ALERTS,
+    Debouncer,
+    Ledger,
+    Progress,
+)
+from sheepfs.admin.health.alerts.messages import compose
+from sheepfs.admin.health.checks.muting import Mute, apply_mutes
+from sheepfs.admin.health.checks.verdict import judge
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.export_record import ExportsRecord
 from sheepfs.core.node_status import RECOVERY_PAUSED, stalled_disk

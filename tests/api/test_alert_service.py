@@ -10,15 +10,20 @@ import trio
 
 from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import mutes
-from sheepfs.api.alerts import cache, conditions, delivery, status
-from sheepfs.api.alerts.receivers import ReceiverRecord
-from sheepfs.api.checks import backups, verdict
-from sheepfs.api.checks.finding import finding
-from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
-from sheepfs.api.services import alert_checks
-from sheepfs.api.services.alerter import TURN_S, Service
-from sheepfs.api.session import Session
+from sheepfs.admin.backup.schedules.records import (
+    HostRecord,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
+from sheepfs.admin.base.finding import finding
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health import mutes
+from sheepfs.admin.health.alerts import cache, conditions, delivery, status
+from sheepfs.admin.health.alerts.receivers import ReceiverRecord
+from sheepfs.admin.health.checks import backups, verdict
+from sheepfs.admin.services import alert_checks
+from sheepfs.admin.services.alerter import TURN_S, Service
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.records import ClusterConfig, NodeRecord
 from sheepfs.metadata.catalog import Catalog

@@ -14,19 +14,28 @@ from api.scheduling import add, held, serving, tags, until
 from api.simulated import MIB, simulated
 from api.test_schedule_offsite import NEVER, fake_engine
 from e2e.soak import slow
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.alerts.conditions import of_backup
-from sheepfs.api.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
-from sheepfs.api.backup_state.ages import Age
-from sheepfs.api.backups import history, in_use, last_points, sending
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.checks import backups
-from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import expiry, lanes, manage, members, running, status, taking, turns
-from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.schedules.planning import new_run
-from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
-from sheepfs.api.services.scheduler import Scheduler
+from sheepfs.admin.backup.schedules import (
+    expiry,
+    lanes,
+    manage,
+    members,
+    running,
+    status,
+    taking,
+    turns,
+)
+from sheepfs.admin.backup.schedules.outcome import Outcome
+from sheepfs.admin.backup.schedules.planning import new_run
+from sheepfs.admin.backup.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.admin.backup.state import findings
+from sheepfs.admin.backup.state.ages import Age
+from sheepfs.admin.backup.targets import history, in_use, last_points, sending
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.health.alerts.conditions import of_backup
+from sheepfs.admin.health.alerts.ledger import MOST_ALERTS, Debouncer, Ledger
+from sheepfs.admin.hypervisor.guests import Hypervisor
+from sheepfs.admin.services.scheduler import Scheduler
 from sheepfs.core.errors import NoSpaceError, UnreachableError, UsageError
 from sheepfs.core.kv import Put, Transaction
 
@@ -449,7 +458,7 @@ def test_another_failure_is_sent_and_the_same_is_not():
 
 def test_thousands_of_overdue_disks_are_one_alert_that_is_repeated_when_it_gets_worse():
     def late(ages, after_s):
-        return backups._overdue_disks(ages, {"s": NIGHTLY}, FRIDAY + after_s)
+        return findings._overdue_disks(ages, {"s": NIGHTLY}, FRIDAY + after_s)
 
     ages = [Age(f"vm{n}", n, "t", "s", 0, FRIDAY + HOUR * (not n)) for n in range(5000)]
     phases = [late(ages, 1), *(late(ages[:4500], after) for after in (2, 2 * HOUR, DAY))]

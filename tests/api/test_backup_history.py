@@ -3,8 +3,8 @@
 import pytest
 
 from api.simulated import MIB, simulated
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import history
+from sheepfs.admin.backup.targets import history
+from sheepfs.admin.disks import snapshots, vdis
 
 
 @simulated

@@ -20,7 +20,8 @@ import trio
 import sheepfs
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.sheepctl_bench import Bench
-from sheepfs.api import open_vdi, session, vdis
+from sheepfs.admin.base import session
+from sheepfs.admin.disks import open_vdi, vdis
 from sheepfs.core.errors import NoSpaceError
 
 REPOSITORY = Path(__file__).parents[2]

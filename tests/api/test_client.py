@@ -10,10 +10,12 @@ import pytest
 from fakes.one_node import one_node
 from fakes.snapshot_taker import KEYS
 from sheepfs import api
-from sheepfs.api import attachments, console_users, session, settings, vdis
-from sheepfs.api.client import open_client, with_cluster
-from sheepfs.api.default_copies import get_default_copies, set_default_copies
-from sheepfs.api.transfer.images import export_image, import_image
+from sheepfs.admin.base import session, settings
+from sheepfs.admin.base.client import open_client, with_cluster
+from sheepfs.admin.disks import attachments, vdis
+from sheepfs.admin.nodes.default_copies import get_default_copies, set_default_copies
+from sheepfs.admin.platforms import console_users
+from sheepfs.admin.transfer.images import export_image, import_image
 from sheepfs.core.errors import VdiNotFoundError
 
 OPERATIONS = ("*.py", "ebs/*.py", "transfer/images.py", "transfer/backup.py")

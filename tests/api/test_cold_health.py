@@ -6,15 +6,15 @@ import pytest
 from monitoring.scraping import parse
 
 from fakes.memory_console import MAP, status
-from sheepfs.api.alerts.conditions import of_health
+from sheepfs.admin.health.alerts.conditions import of_health
+from sheepfs.admin.nodes.figures import assess
 from sheepfs.api.analysis.cold_health import ColdSettings, PolicyUse
-from sheepfs.api.analysis.health import assess
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 from storaged.cold.census import _check_up
-from storaged.metrics import packing_metrics
-from storaged.stray_pools import StrayPools
+from storaged.cold.stray_pools import StrayPools
+from storaged.monitoring.metrics import packing_metrics
 
 NAMED = ColdSettings({129: "archive"})
 FILLED = tuple(Slot(n, is_filled=True) for n in (4, 5, 6))

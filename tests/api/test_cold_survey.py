@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from sheepfs.api import cold_survey
+from sheepfs.admin.cold import survey as cold_survey
 from sheepfs.core.geometry import data_object
 from sheepfs.net.pack_usage import ObjectUse
 

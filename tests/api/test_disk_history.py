@@ -7,16 +7,16 @@ import trio
 
 from fakes.faulty_disk import FaultyDisk
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.analysis.episodes import MOST_EPISODES, lost_time, usual_times
-from sheepfs.api.analysis.slow_causes import Causes, Step
-from sheepfs.api.history import get_disk_history, get_drive_history, get_ranking
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.history.episodes import MOST_EPISODES, lost_time, usual_times
+from sheepfs.admin.health.history.history import get_disk_history, get_drive_history, get_ranking
+from sheepfs.admin.health.history.slow_causes import Causes, Step
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.tallies import DISK, DRIVE, HELD, Heading, Report, Tally
 from sheepfs.metadata.catalog import Catalog
-from storaged import history
+from storaged.monitoring import history
 from storaged.store import history_file
 from storaged.store.disk import DiskHealth
 from storaged.store.reserve import SpaceGuard

@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from sheepfs.api.analysis.etcd_health import stop_obstacles
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.checks.etcd_hosts import check_etcd_hosts
-from sheepfs.api.checks.facts import Facts
+from sheepfs.admin.health.checks.etcd_hosts import check_etcd_hosts
+from sheepfs.admin.health.checks.facts import Facts
+from sheepfs.admin.nodes.etcd_health import stop_obstacles
+from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.node_status import NodeReport
 from sheepfs.metadata.etcd_identity import EtcdMember

@@ -11,20 +11,20 @@ from monitoring.scraping import parse
 from fakes.health_facts import NOW, cluster, facts, members
 from sheepctl.findings import exit_code, print_health
 from sheepctl.status_text import WIDTH
-from sheepfs.api.alerts.conditions import of_health
-from sheepfs.api.alerts.ledger import Debouncer, Ledger
-from sheepfs.api.alerts.messages import compose
-from sheepfs.api.analysis.lost_mounts import LostMount
-from sheepfs.api.analysis.missing_copies import CopiesSurvey, Shortfall
-from sheepfs.api.backup_state.ages import Age
-from sheepfs.api.backup_state.records import FrozenRecord, LastBackup, RunRecord, ScheduleRecord
-from sheepfs.api.backup_state.status import BackupState, Status
-from sheepfs.api.checks.codes import ADVICE, BACKUP_CODES, CODES
-from sheepfs.api.checks.facts import ColdSettings, PolicyUse
-from sheepfs.api.checks.muting import Mute, apply_mutes
-from sheepfs.api.checks.verdict import judge
-from sheepfs.api.quotas import Quota
-from sheepfs.api.services.health_metrics import health_metrics
+from sheepfs.admin.backup.state.ages import Age
+from sheepfs.admin.backup.state.records import FrozenRecord, LastBackup, RunRecord, ScheduleRecord
+from sheepfs.admin.backup.state.status import BackupState, Status
+from sheepfs.admin.base.codes import ADVICE, BACKUP_CODES, CODES
+from sheepfs.admin.disks.quotas import Quota
+from sheepfs.admin.health.alerts.conditions import of_health
+from sheepfs.admin.health.alerts.ledger import Debouncer, Ledger
+from sheepfs.admin.health.alerts.messages import compose
+from sheepfs.admin.health.checks.facts import ColdSettings, PolicyUse
+from sheepfs.admin.health.checks.muting import Mute, apply_mutes
+from sheepfs.admin.health.checks.verdict import judge
+from sheepfs.admin.nodes.lost_mounts import LostMount
+from sheepfs.admin.repair.missing_copies import CopiesSurvey, Shortfall
+from sheepfs.admin.services.health_metrics import health_metrics
 from sheepfs.core.clustermap import HOT, NodeState, PlacementGroup, Sickness
 from sheepfs.core.export_record import ExportsRecord
 from sheepfs.core.node_status import (

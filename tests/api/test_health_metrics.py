@@ -7,9 +7,9 @@ from monitoring.scraping import parse
 
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import mutes
-from sheepfs.api.services.health_metrics import EVERY_S, PATIENCE_S, HealthWatch
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health import mutes
+from sheepfs.admin.services.health_metrics import EVERY_S, PATIENCE_S, HealthWatch
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
 

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fakes.one_node import one_node
-from sheepfs.api import image_disks, snapshots, vdis
-from sheepfs.api.transfer.image_copies import check_restored_file
-from sheepfs.api.transfer.images import export_image, import_image
+from sheepfs.admin.disks import image_disks, snapshots, vdis
+from sheepfs.admin.transfer.image_copies import check_restored_file
+from sheepfs.admin.transfer.images import export_image, import_image
 from sheepfs.core.errors import UsageError, VdiExistsError
 from sheepfs.core.image_header import read_header
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from sheepfs.api.analysis.later_maps import Known, MapSummary, identify
+from sheepfs.admin.repair.later_maps import Known, MapSummary, identify
 from sheepfs.core.geometry import make_layer
 from sheepfs.core.records import LayerRecord, VdiRecord
 

@@ -10,13 +10,13 @@ from functools import partial
 import pytest
 
 from harness.prerequisites import needs
-from sheepfs.api.hypervisor import image_links, libvirt_devices, libvirt_files, local_vms
-from sheepfs.api.hypervisor.guest_agent import GuestAgentError
-from sheepfs.api.hypervisor.guests import Domain, Hypervisor
-from sheepfs.api.hypervisor.image_files import ImageFiles
-from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting
-from sheepfs.api.hypervisor.vm_archive import NVRAM, Archive, parse_domain
-from sheepfs.api.records import VdiInfo
+from sheepfs.admin.base.records import VdiInfo
+from sheepfs.admin.hypervisor import image_links, libvirt_devices, libvirt_files, local_vms
+from sheepfs.admin.hypervisor.guest_agent import GuestAgentError
+from sheepfs.admin.hypervisor.guests import Domain, Hypervisor
+from sheepfs.admin.hypervisor.image_files import ImageFiles
+from sheepfs.admin.hypervisor.sightings import DOMAIN, Device, Sighting
+from sheepfs.admin.hypervisor.vm_archive import NVRAM, Archive, parse_domain
 from sheepfs.core.records import VdiRecord
 
 UUID = "0b5e55ed-0000-4000-8000-000000000001"

@@ -10,13 +10,12 @@ import pytest
 import trio
 
 from fakes.memory_etcd import FakeServer
-from sheepfs import durable
-from sheepfs.api import export_directory
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.repair import export_directory
+from sheepfs.admin.repair.export_directory import generations
+from sheepfs.admin.repair.metadata_backups import back_up
 from sheepfs.api.analysis.exports import export_reasons
-from sheepfs.api.export_directory import generations
-from sheepfs.api.health import get_health
-from sheepfs.api.metadata_backups import back_up
-from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.keys import Keys
@@ -25,6 +24,7 @@ from sheepfs.core.metadata_export import Export, named_maps
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.recovery.procedure import accept, propose_acceptance
+from sheepfs.runtime import durable
 
 KEYS = Keys("test")
 HOUR = 3600

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from sheepfs.api.session import Session, ask_node
+from sheepfs.admin.base.session import Session, ask_node
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.node_status import NodeReport
 from sheepfs.core.records import ClusterConfig

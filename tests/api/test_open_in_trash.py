@@ -6,8 +6,8 @@ import pytest
 
 from api.simulated import MIB, simulated
 from e2e.soak import slow
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.open_vdi import open_vdi
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.open_vdi import open_vdi
 from sheepfs.core.errors import StillHeldError
 
 

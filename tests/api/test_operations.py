@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from api.simulated import MIB, code_of, read, simulated
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
-from sheepfs.api.client import Client
-from sheepfs.api.open_vdi import open_vdi
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.open_vdi import open_vdi
+from sheepfs.admin.repair.cluster_check import CheckFindings, ClusterCheck
 from sheepfs.cluster.birth import Birth
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import data_object

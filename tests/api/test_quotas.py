@@ -10,15 +10,15 @@ from api.scheduling import add, keys_of_problems, tags
 from api.simulated import MIB, code_of, read, simulated
 from e2e.soak import slow
 from fakes.waiting import wait_until
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.health import get_health
-from sheepfs.api.open_vdi import open_vdi
-from sheepfs.api.quotas import list_quotas, remove_quota, set_quota
-from sheepfs.api.schedules import running
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.transfer.images import import_pieces
-from sheepfs.callbacks import OperationError, completion
+from sheepfs.admin.backup.schedules import running
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.open_vdi import open_vdi
+from sheepfs.admin.disks.quotas import list_quotas, remove_quota, set_quota
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.transfer.access import Access
+from sheepfs.admin.transfer.images import import_pieces
 from sheepfs.core.errors import QuotaExceededError
+from sheepfs.runtime.callbacks import OperationError, completion
 from sheepfs.volume import mapping
 
 pytestmark = slow

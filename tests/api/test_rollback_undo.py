@@ -7,8 +7,8 @@ import trio
 
 from api.simulated import MIB, code_of, read, simulated
 from e2e.soak import slow
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.open_vdi import open_vdi
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.open_vdi import open_vdi
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.volume import crash_resync, mapping
 

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepfs.api.backup_state.calendar import parse_days
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import expiry, planning, taking
-from sheepfs.api.schedules.manage import define
-from sheepfs.api.schedules.records import RunRecord
-from sheepfs.api.schedules.status import Status, problems_of
+from sheepfs.admin.backup.schedules import expiry, planning, taking
+from sheepfs.admin.backup.schedules.manage import define
+from sheepfs.admin.backup.schedules.records import RunRecord
+from sheepfs.admin.backup.schedules.status import Status, problems_of
+from sheepfs.admin.backup.state.calendar import parse_days
+from sheepfs.admin.backup.targets.retention import Keep
 
 HOUR, DAY = 3600, 86400
 NIGHTLY = define(["*"], at="02:30", time_zone="Europe/Berlin")

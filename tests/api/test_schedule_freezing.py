@@ -13,15 +13,15 @@ from api.simulated import MIB, simulated
 from fakes.guest_agent import running
 from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.hypervisor import guests
-from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
-from sheepfs.api.hypervisor.guests import Guest, Hypervisor
-from sheepfs.api.schedules import freezing, manage, status, taking
-from sheepfs.api.schedules.freezing import FREEZE, Freezer
-from sheepfs.api.schedules.records import FrozenRecord
-from sheepfs.api.schedules.running import run_now
-from sheepfs.api.services.scheduler import Scheduler
+from sheepfs.admin.backup.schedules import freezing, manage, status, taking
+from sheepfs.admin.backup.schedules.freezing import FREEZE, Freezer
+from sheepfs.admin.backup.schedules.records import FrozenRecord
+from sheepfs.admin.backup.schedules.running import run_now
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor import guests
+from sheepfs.admin.hypervisor.guest_agent import Frozen, GuestAgentError
+from sheepfs.admin.hypervisor.guests import Guest, Hypervisor
+from sheepfs.admin.services.scheduler import Scheduler
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.errors import UsageError
 from sheepfs.core.kv import Put, Transaction

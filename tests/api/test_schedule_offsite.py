@@ -10,18 +10,18 @@ from backups.in_memory import MemoryStore
 
 from api.scheduling import add, ended, keys_of_problems, serving, tags, until
 from api.simulated import simulated
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import catalogue, choosing, pruning, restoring, sending, targets
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.sets import Sets
-from sheepfs.api.backups.store import DeniedError
-from sheepfs.api.hypervisor.guests import Guest
-from sheepfs.api.quotas import set_quota
-from sheepfs.api.schedules import manage, running
-from sheepfs.api.schedules.freezing import SNAPSHOT, Freezer
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.schedules.freezing import SNAPSHOT, Freezer
+from sheepfs.admin.backup.targets import catalogue, choosing, pruning, restoring, sending, targets
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.sets import Sets
+from sheepfs.admin.backup.targets.store import DeniedError
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.disks.quotas import set_quota
+from sheepfs.admin.hypervisor.guests import Guest
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import RequestRecord
 

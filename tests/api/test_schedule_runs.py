@@ -9,12 +9,12 @@ import trio
 from api.scheduling import add, ended, held, keys_of_problems, serving, tags, until
 from api.simulated import MIB, simulated
 from e2e.soak import slow
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import history
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.schedules import expiry, leases, manage, running, taking
-from sheepfs.api.services.scheduler import Scheduler
+from sheepfs.admin.backup.schedules import expiry, leases, manage, running, taking
+from sheepfs.admin.backup.targets import history
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor.guests import Hypervisor
+from sheepfs.admin.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError
 
 pytestmark = slow

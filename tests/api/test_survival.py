@@ -1,6 +1,6 @@
 """What a cluster survives without some nodes, and which data needs them."""
 
-from sheepfs.api.analysis.survival import LOSES_DATA, Risk, data_risks, pools_that_need
+from sheepfs.admin.nodes.survival import LOSES_DATA, Risk, data_risks, pools_that_need
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from api.simulated import read, simulated
-from sheepfs.api import vdis
-from sheepfs.api.open_vdi import open_vdi
-from sheepfs.callbacks import OperationError
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.disks.open_vdi import open_vdi
+from sheepfs.runtime.callbacks import OperationError
 from sim.two_hosts import LEASE_OVER_S
 
 

@@ -6,14 +6,14 @@ import threading
 import pytest
 
 from harness.prerequisites import needs
-from sheepfs.api.hypervisor import local_vms, vm_archive
-from sheepfs.api.hypervisor.guests import Hypervisor
-from sheepfs.api.hypervisor.local_vms import DOMAIN, PROXMOX, Sighting, Survey
-from sheepfs.api.hypervisor.sightings import Device
-from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import grouping, taking
-from sheepfs.api.schedules.discovery import Finder, Found
-from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.admin.backup.schedules import grouping, taking
+from sheepfs.admin.backup.schedules.discovery import Finder, Found
+from sheepfs.admin.backup.schedules.records import ScheduleRecord
+from sheepfs.admin.base.records import VdiInfo
+from sheepfs.admin.hypervisor import local_vms, vm_archive
+from sheepfs.admin.hypervisor.guests import Hypervisor
+from sheepfs.admin.hypervisor.local_vms import DOMAIN, PROXMOX, Sighting, Survey
+from sheepfs.admin.hypervisor.sightings import Device
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.vm_sets import VmSet
 

@@ -10,20 +10,20 @@ from api.test_backup_ages import DAY, overdue, target
 from api.test_schedule_offsite import NEVER
 from api.test_vm_discovery import disk
 from e2e.soak import in_soak
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.alerts.ledger import MOST_TEXT
-from sheepfs.api.backup_state.findings import findings_of_gaps
-from sheepfs.api.backup_state.status import Status
-from sheepfs.api.backups import history
-from sheepfs.api.backups.points import Point
-from sheepfs.api.ebs.records import FACTS
-from sheepfs.api.hypervisor import local_vms
-from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting, Survey
-from sheepfs.api.platform_volumes import ORDER
-from sheepfs.api.schedules import capturing, gaps, members
-from sheepfs.api.schedules.discovery import Finder, Found, Vm
-from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
-from sheepfs.api.schedules.running import run_now
+from sheepfs.admin.backup.schedules import capturing, gaps, members
+from sheepfs.admin.backup.schedules.discovery import Finder, Found, Vm
+from sheepfs.admin.backup.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.admin.backup.schedules.running import run_now
+from sheepfs.admin.backup.state.findings import findings_of_gaps
+from sheepfs.admin.backup.state.status import Status
+from sheepfs.admin.backup.targets import history
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.health.alerts.ledger import MOST_TEXT
+from sheepfs.admin.hypervisor import local_vms
+from sheepfs.admin.hypervisor.sightings import DOMAIN, Device, Sighting, Survey
+from sheepfs.admin.platforms.ebs.records import FACTS
+from sheepfs.admin.platforms.platform_volumes import ORDER
 from sheepfs.metadata.vm_sets import VmSet
 
 DISKS = [disk(1), disk(2), disk(3)]

@@ -12,19 +12,26 @@ from api.simulated import MIB, simulated
 from api.test_backup_ages import overdue, target
 from api.test_schedule_offsite import NEVER
 from e2e.soak import in_soak
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import sending
-from sheepfs.api.hypervisor import local_vms
-from sheepfs.api.hypervisor.guest_agent import Frozen
-from sheepfs.api.hypervisor.guests import Guest, Hypervisor
-from sheepfs.api.hypervisor.local_vms import DOMAIN, Sighting, Survey
-from sheepfs.api.hypervisor.vm_archive import Archive, SavedDisk
-from sheepfs.api.schedules import capturing, discovery, host_requests, manual, state_disks, status
-from sheepfs.api.schedules.running import run_now
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.backup.schedules import (
+    capturing,
+    discovery,
+    host_requests,
+    manual,
+    state_disks,
+    status,
+)
+from sheepfs.admin.backup.schedules.running import run_now
+from sheepfs.admin.backup.targets import sending
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor import local_vms
+from sheepfs.admin.hypervisor.guest_agent import Frozen
+from sheepfs.admin.hypervisor.guests import Guest, Hypervisor
+from sheepfs.admin.hypervisor.local_vms import DOMAIN, Sighting, Survey
+from sheepfs.admin.hypervisor.vm_archive import Archive, SavedDisk
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
-from sheepfs.feedback import SHOW_NOTE
 from sheepfs.metadata.vm_sets import VmSet
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 UUID = "11111111-1111-1111-1111-111111111111"
 STATE = f".vms/{UUID}.raw"

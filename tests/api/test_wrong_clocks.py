@@ -10,10 +10,11 @@ import trio
 from api.scheduling import add, keys_of_problems
 from api.simulated import MIB, simulated
 from e2e.soak import in_soak
-from sheepfs.api import clocks, snapshots, vdis
-from sheepfs.api.backup_state import ages
-from sheepfs.api.backup_state.records import ScheduleRecord
-from sheepfs.api.schedules import running
+from sheepfs.admin.backup.schedules import running
+from sheepfs.admin.backup.state import ages
+from sheepfs.admin.backup.state.records import ScheduleRecord
+from sheepfs.admin.base import clocks
+from sheepfs.admin.disks import snapshots, vdis
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.export_record import ExportsRecord
 from sheepfs.metadata.clocks import disagreement

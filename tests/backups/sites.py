@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 
 from backups.in_memory import BLOCK, restored
 from fakes.one_node import Site, one_node
-from sheepfs.api.backups import sending
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import Repository
+from sheepfs.admin.backup.targets import sending
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.repository import Repository
 
 VM = "vm.raw"
 

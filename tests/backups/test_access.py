@@ -3,7 +3,7 @@
 import pytest
 
 from fakes.one_node import one_node
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import VdiNotFoundError
 
 

@@ -10,16 +10,16 @@ from dataclasses import fields, replace
 import pytest
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up, restored
-from sheepfs.api.backups import directory
-from sheepfs.api.backups.points import Point, choose
-from sheepfs.api.backups.pruning import forget, prune
-from sheepfs.api.backups.repository import CONFIG, Repository, marker_name
-from sheepfs.api.backups.retention import Keep, surplus, surplus_despite_false_dates
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.versions import PastStore
+from sheepfs.admin.backup.targets import directory
+from sheepfs.admin.backup.targets.points import Point, choose
+from sheepfs.admin.backup.targets.pruning import forget, prune
+from sheepfs.admin.backup.targets.repository import CONFIG, Repository, marker_name
+from sheepfs.admin.backup.targets.retention import Keep, surplus, surplus_despite_false_dates
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.versions import PastStore
 from sheepfs.core.zstd import zstd_module
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 NOW, DAY = time.time(), 86400
 KEEP = Keep(daily=7, weekly=4)

@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 import pytest
 
 from fakes.one_node import one_node
-from sheepfs.api.backup_state.calendar import parse_times
-from sheepfs.api.backups import locations, points, targets
-from sheepfs.api.text import moment
+from sheepfs.admin.backup.state.calendar import parse_times
+from sheepfs.admin.backup.targets import locations, points, targets
+from sheepfs.admin.base.text import moment
 from sheepfs.core.errors import UnreachableError, UsageError
-from sheepfs.feedback import SHOW_NOTE
-from sheepfs.units import parse_since
+from sheepfs.runtime.feedback import SHOW_NOTE
+from sheepfs.runtime.units import parse_since
 
 EVENING = datetime(2025, 1, 31, 18, 30, tzinfo=UTC).timestamp()
 CLOCKS_BACK = datetime(2025, 10, 26, 1, tzinfo=UTC).timestamp()

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from sheepfs.api.backups.s3 import resolve_access
-from sheepfs.api.backups.store import S3Access
+from sheepfs.admin.backup.targets.s3 import resolve_access
+from sheepfs.admin.backup.targets.store import S3Access
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])

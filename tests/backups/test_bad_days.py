@@ -13,18 +13,19 @@ from backups.sites import VM, change, send, sites
 from e2e.soak import slow
 from fakes.one_node import Site
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import losses, snapshots
-from sheepfs.api.analysis.loss_assessment import Assessment, Damage
-from sheepfs.api.backups import pruning, restoring, sending, targets
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.backups.verifying import verify
-from sheepfs.api.schedules import running
-from sheepfs.api.transfer import backup
-from sheepfs.api.transfer.access import Access, VolumeWriter
-from sheepfs.api.transfer.digests import MismatchError
+from sheepfs.admin.backup.schedules import running
+from sheepfs.admin.backup.targets import pruning, restoring, sending, targets
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError
+from sheepfs.admin.backup.targets.verifying import verify
+from sheepfs.admin.disks import snapshots
+from sheepfs.admin.nodes.loss_assessment import Assessment, Damage
+from sheepfs.admin.repair import losses
+from sheepfs.admin.transfer import backup
+from sheepfs.admin.transfer.access import Access, VolumeWriter
+from sheepfs.admin.transfer.digests import MismatchError
 from sheepfs.core.errors import ConflictError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE, index_of
 from sheepfs.replication.object_reader import ObjectReader

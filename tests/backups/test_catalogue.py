@@ -10,19 +10,19 @@ from backups.in_memory import BLOCK
 from backups.two_sites import disks_of, make, run, two_sites
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import snapshots, trash
-from sheepfs.api.backups import catalogue, locking, restoring, sending
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.following import newest_points
-from sheepfs.api.backups.index import PAGE_BYTES
-from sheepfs.api.backups.pruning import prune
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.s3 import S3Store
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import S3Access
-from sheepfs.api.schedules import running
-from sheepfs.api.transfer.images import incoming
+from sheepfs.admin.backup.schedules import running
+from sheepfs.admin.backup.targets import catalogue, locking, restoring, sending
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.following import newest_points
+from sheepfs.admin.backup.targets.index import PAGE_BYTES
+from sheepfs.admin.backup.targets.pruning import prune
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.s3 import S3Store
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import S3Access
+from sheepfs.admin.disks import snapshots, trash
+from sheepfs.admin.transfer.images import incoming
 from sheepfs.core.records import FencingRecord
 
 pytestmark = slow

@@ -14,13 +14,13 @@ from backups.in_memory import BLOCK, restored
 from backups.sites import VM, sites
 from e2e.soak import slow
 from fakes.one_node import one_node
-from sheepfs.api.backups import repository as repositories
-from sheepfs.api.backups import sending, targets
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.verifying import verify
-from sheepfs.api.hypervisor import local_vms
-from sheepfs.api.schedules import host_requests, running, state_disks, upkeep
+from sheepfs.admin.backup.schedules import host_requests, running, state_disks, upkeep
+from sheepfs.admin.backup.targets import repository as repositories
+from sheepfs.admin.backup.targets import sending, targets
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.verifying import verify
+from sheepfs.admin.hypervisor import local_vms
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from storaged.replica.batched_reads import BatchedReads

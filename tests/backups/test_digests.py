@@ -10,16 +10,16 @@ import pytest
 
 from backups.in_memory import BLOCK, ZEROS, Blocks, MemoryStore, back_up, restored
 from fakes.memory_objects import MemoryObjects
-from sheepfs.api.backups.inventory import Inventory
-from sheepfs.api.backups.points import Point, newest, oldest_first
-from sheepfs.api.backups.reading import read_point
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.source import Source
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.verifying import verify, verify_share
-from sheepfs.api.backups.writing import Base, BaseLostError, write_point
-from sheepfs.api.transfer import digests
+from sheepfs.admin.backup.targets.inventory import Inventory
+from sheepfs.admin.backup.targets.points import Point, newest, oldest_first
+from sheepfs.admin.backup.targets.reading import read_point
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.source import Source
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.verifying import verify, verify_share
+from sheepfs.admin.backup.targets.writing import Base, BaseLostError, write_point
+from sheepfs.admin.transfer import digests
 from sheepfs.core.geometry import data_object, is_map_object, make_layer
 from sheepfs.core.withheld import WITHHELD_HOLE
 

@@ -8,8 +8,8 @@ import pytest
 from backups.sites import VM
 from backups.test_costs import scheduled
 from sheepctl.commands import backup
-from sheepfs.api.backups import history, pruning, sending
-from sheepfs.api.schedules import running, status
+from sheepfs.admin.backup.schedules import running, status
+from sheepfs.admin.backup.targets import history, pruning, sending
 from sheepfs.core.errors import NoSpaceError
 
 

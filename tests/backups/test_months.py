@@ -17,11 +17,11 @@ from backups.in_memory import BLOCK, restored
 from backups.two_sites import disks_of, target_in_memory
 from e2e.soak import always_or_at_full_length, gate_cases, slow
 from fakes.one_node import one_node
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import choosing, pruning, sending, sets, target_clock
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import manage, running
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.targets import choosing, pruning, sending, sets, target_clock
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.disks import snapshots, vdis
 from sheepfs.core.errors import NoSpaceError
 
 pytestmark = slow

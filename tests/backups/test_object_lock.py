@@ -20,14 +20,14 @@ from backups.in_memory import BLOCK, Blocks, back_up, restored
 from fakes.minio import MINIO, running_minio
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api.backups import locking
-from sheepfs.api.backups.pruning import forget, prune
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.s3 import S3Store
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError, S3Access
-from sheepfs.api.backups.versions import PastStore
+from sheepfs.admin.backup.targets import locking
+from sheepfs.admin.backup.targets.pruning import forget, prune
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.s3 import S3Store
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError, S3Access
+from sheepfs.admin.backup.targets.versions import PastStore
 from sheepfs.core.errors import UnreachableError
 
 pytestmark = pytest.mark.slow

@@ -9,19 +9,19 @@ from backups.test_sets import DAY, brief, store
 from backups.test_sets import target as target
 from backups.two_sites import disks_of, make, run, two_sites
 from e2e.soak import in_soak
-from sheepfs.api.backups import choosing, pruning, sides
-from sheepfs.api.backups.points import Point, Recovery
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.backups.writing import write_point
-from sheepfs.api.schedules import manage, running
-from sheepfs.api.vms import saved
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.targets import choosing, pruning, sides
+from sheepfs.admin.backup.targets.points import Point, Recovery
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.store import DamagedError
+from sheepfs.admin.backup.targets.writing import write_point
+from sheepfs.admin.backup.vms import saved
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.core.metadata_export import beyond
 from sheepfs.core.timeline import MEMBER, Numbers, Origin, Timeline
-from sheepfs.feedback import SHOW_NOTE
 from sheepfs.metadata.vm_sets import VmSet
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 NIGHT_1 = f"{1e9 + DAY:.0f}"
 RECOVERED = (Recovery("t", 10, 1000, 1e9 + 2.5 * DAY, True),)

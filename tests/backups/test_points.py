@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from backups.in_memory import BLOCK, ZEROS, Blocks, MemoryStore, back_up, restored
-from sheepfs.api.backups import index, points, targets
-from sheepfs.api.backups.index import SEGMENT_BLOCKS, Compactor, Piece, Segment
-from sheepfs.api.backups.repository import CONFIG, Repository
-from sheepfs.api.backups.retention import Keep, surplus
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.verifying import verify
-from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.admin.backup.targets import index, points, targets
+from sheepfs.admin.backup.targets.index import SEGMENT_BLOCKS, Compactor, Piece, Segment
+from sheepfs.admin.backup.targets.repository import CONFIG, Repository
+from sheepfs.admin.backup.targets.retention import Keep, surplus
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.verifying import verify
+from sheepfs.admin.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 
 KEY = Key.generate()

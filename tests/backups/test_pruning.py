@@ -11,13 +11,13 @@ import trio.testing
 
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up, restored
 from e2e.soak import SOAK
-from sheepfs.api.backups.index import PAGE_SEGMENTS, SEGMENT_BLOCKS
-from sheepfs.api.backups.pruning import forget, prune
-from sheepfs.api.backups.repository import CONFIG, Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.writing import BaseLostError
+from sheepfs.admin.backup.targets.index import PAGE_SEGMENTS, SEGMENT_BLOCKS
+from sheepfs.admin.backup.targets.pruning import forget, prune
+from sheepfs.admin.backup.targets.repository import CONFIG, Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.writing import BaseLostError
 from sheepfs.core.errors import NoSpaceError, SheepError, VdiNotFoundError
 
 KEY = Key.generate()

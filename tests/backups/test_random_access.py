@@ -12,13 +12,13 @@ import trio
 from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up
 from e2e.soak import slow
 from fakes.waiting import wait_until
-from sheepfs.api.backups import catalogue, index
-from sheepfs.api.backups.fetch_cache import REQUESTS_IN_FLIGHT, RETRY_AFTER_S, FetchCache
-from sheepfs.api.backups.point_tree import PointTree
-from sheepfs.api.backups.random_access import PointReader
-from sheepfs.api.backups.repository import Repository, page_name
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError
+from sheepfs.admin.backup.targets import catalogue, index
+from sheepfs.admin.backup.targets.fetch_cache import REQUESTS_IN_FLIGHT, RETRY_AFTER_S, FetchCache
+from sheepfs.admin.backup.targets.point_tree import PointTree
+from sheepfs.admin.backup.targets.random_access import PointReader
+from sheepfs.admin.backup.targets.repository import Repository, page_name
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError
 from sheepfs.core.errors import SheepError, UnreachableError
 
 MIB = 1 << 20

@@ -16,18 +16,18 @@ from backups.in_memory import BLOCK, Blocks, MemoryStore, back_up
 from backups.sites import VM, send, sites
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.backups import checkpoints, pins, pruning, reading, restoring, sending
-from sheepfs.api.backups.checkpoints import Checkpoint
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.index import SEGMENT_BYTES
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.verifying import verify
-from sheepfs.api.transfer import digests, partial_disks, partial_files
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.backup.targets import checkpoints, pins, pruning, reading, restoring, sending
+from sheepfs.admin.backup.targets.checkpoints import Checkpoint
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.index import SEGMENT_BYTES
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.verifying import verify
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.transfer import digests, partial_disks, partial_files
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import (
     ConflictError,
     HeldElsewhereError,

@@ -10,18 +10,18 @@ import pytest
 
 from backups.in_memory import BLOCK, ZEROS, Blocks, MemoryStore, back_up, restored
 from backups.sites import VM, change, send, sites
-from sheepfs.api import losses
-from sheepfs.api.analysis.loss_assessment import Assessment, Damage
-from sheepfs.api.backups import index, resuming, sending, writing
-from sheepfs.api.backups.inventory import mark
-from sheepfs.api.backups.pruning import prune
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.source import Source
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.verifying import verify
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.backup.targets import index, resuming, sending, writing
+from sheepfs.admin.backup.targets.inventory import mark
+from sheepfs.admin.backup.targets.pruning import prune
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.source import Source
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.verifying import verify
+from sheepfs.admin.nodes.loss_assessment import Assessment, Damage
+from sheepfs.admin.repair import losses
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import ObjectNotFoundError, SheepError, UnreachableError
 from sheepfs.core.names import DIGEST
 from sheepfs.volume.stored_image import Image

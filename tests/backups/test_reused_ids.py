@@ -5,8 +5,8 @@ import pytest
 from backups.two_sites import disks_of, make, run, two_sites
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import vdis
-from sheepfs.api.backups import catalogue
+from sheepfs.admin.backup.targets import catalogue
+from sheepfs.admin.disks import vdis
 
 pytestmark = slow
 

@@ -16,8 +16,8 @@ import pytest
 from e2e.soak import slow
 from fakes.s3_proxy import FULL, SLOW_DOWN, WAIT_S, Fault, Reply, S3Proxy, error, not_deleted
 from fakes.s3_server import ADMIN
-from sheepfs.api.backups.s3 import S3Store, resolve_access
-from sheepfs.api.backups.store import DeniedError, MissingError, S3Access
+from sheepfs.admin.backup.targets.s3 import S3Store, resolve_access
+from sheepfs.admin.backup.targets.store import DeniedError, MissingError, S3Access
 from sheepfs.core.errors import ClosedError, NoSpaceError, SheepError, UnreachableError, UsageError
 from sheepfs.identity.authority import Authority
 

@@ -12,17 +12,24 @@ from backups.two_sites import disks_of, make, run, target_in_memory, two_sites
 from console.several_disks import change_several
 from e2e.soak import in_soak
 from fakes.one_node import one_node
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import choosing, pruning, restoring, sending, target_clock, targets
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DamagedError, DeniedError
-from sheepfs.api.backups.writing import write_point
-from sheepfs.api.hypervisor import local_vms
-from sheepfs.api.hypervisor.local_vms import DOMAIN, Sighting, Survey
-from sheepfs.api.schedules import grouping, manage, offsite, running, taking
-from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.vms import listing, saved
+from sheepfs.admin.backup.schedules import grouping, manage, offsite, running, taking
+from sheepfs.admin.backup.schedules.outcome import Outcome
+from sheepfs.admin.backup.targets import (
+    choosing,
+    pruning,
+    restoring,
+    sending,
+    target_clock,
+    targets,
+)
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.store import DamagedError, DeniedError
+from sheepfs.admin.backup.targets.writing import write_point
+from sheepfs.admin.backup.vms import listing, saved
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor import local_vms
+from sheepfs.admin.hypervisor.local_vms import DOMAIN, Sighting, Survey
 from sheepfs.core.errors import UnreachableError
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 

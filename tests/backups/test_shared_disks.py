@@ -16,14 +16,14 @@ from backups.in_memory import BLOCK
 from backups.two_sites import disks_of, target_in_memory
 from e2e.soak import always_or_at_full_length, in_soak
 from fakes.one_node import one_node
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.backups import sending
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.hypervisor import local_vms
-from sheepfs.api.hypervisor.sightings import DOMAIN, Device, Sighting, Survey
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import grouping, manage, running
-from sheepfs.api.vms import listing, saved
+from sheepfs.admin.backup.schedules import grouping, manage, running
+from sheepfs.admin.backup.targets import sending
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.vms import listing, saved
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor import local_vms
+from sheepfs.admin.hypervisor.sightings import DOMAIN, Device, Sighting, Survey
+from sheepfs.admin.hypervisor.vm_archive import LIBVIRT, Archive
 from sheepfs.core.errors import NoSpaceError
 
 pytestmark = in_soak

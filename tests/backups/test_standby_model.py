@@ -13,11 +13,11 @@ import pytest
 from backups.in_memory import BLOCK
 from backups.two_sites import disks_of, make, run, two_sites
 from e2e.soak import always_or_at_full_length, slow
-from sheepfs.api import vdis
-from sheepfs.api.backups import catalogue, pruning
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import manage, running
-from sheepfs.api.transfer.access import free_name
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.targets import catalogue, pruning
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.transfer.access import free_name
 
 pytestmark = slow
 NAMES = ("a.raw", "b.raw", "f/c.raw")

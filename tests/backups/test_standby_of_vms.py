@@ -9,11 +9,11 @@ from backups.test_shared_disks import DAY, OUTSIDE, Shop
 from backups.two_sites import disks_of, target_in_memory
 from e2e.soak import always_or_at_full_length, in_soak
 from fakes.one_node import one_node
-from sheepfs.api import snapshots
-from sheepfs.api.backup_state import ages
-from sheepfs.api.backups import restoring
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import host_requests, manage, running
+from sheepfs.admin.backup.schedules import host_requests, manage, running
+from sheepfs.admin.backup.state import ages
+from sheepfs.admin.backup.targets import restoring
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.disks import snapshots
 from sheepfs.core.errors import UnreachableError
 
 pytestmark = in_soak

@@ -10,10 +10,10 @@ from api.scheduling import add
 from backups.in_memory import BLOCK, Blocks, back_up
 from backups.two_sites import target_in_memory
 from e2e.soak import always_or_at_full_length, in_soak, slow
-from sheepfs.api.backups.pruning import prune
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import Client
-from sheepfs.api.schedules import leases, manage, offsite, running, status
+from sheepfs.admin.backup.schedules import leases, manage, offsite, running, status
+from sheepfs.admin.backup.targets.pruning import prune
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import Client
 from sheepfs.cluster.connecting import join
 from sim import meters
 from sim.ageing import LIMITS
@@ -21,8 +21,8 @@ from sim.machine import HOST, SimEtcd
 from sim.network import SimClock
 from sim.stories import tell
 from sim.world import CLUSTER, World, determined
-from storaged import disk_queues, fence_compaction
-from storaged.space import ledger
+from storaged.net import disk_queues
+from storaged.space import fence_compaction, ledger
 from storaged.store.segments.audit import Audit
 
 pytestmark = slow

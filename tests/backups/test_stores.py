@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from e2e.soak import slow
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.s3 import S3Store
-from sheepfs.api.backups.store import MissingError
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.s3 import S3Store
+from sheepfs.admin.backup.targets.store import MissingError
 
 pytestmark = slow
 

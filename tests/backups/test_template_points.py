@@ -12,15 +12,15 @@ from backups.test_sets import target as target
 from backups.test_shared_disks import Shop
 from e2e.soak import in_soak
 from fakes.one_node import one_node
-from sheepfs.api import snapshots
-from sheepfs.api.backups import catalogue, choosing, pruning
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.backups.writing import write_point
-from sheepfs.api.schedules import grouping, manage, running
-from sheepfs.api.schedules.upkeep import Upkeep
-from sheepfs.api.vms import saved
+from sheepfs.admin.backup.schedules import grouping, manage, running
+from sheepfs.admin.backup.schedules.upkeep import Upkeep
+from sheepfs.admin.backup.targets import catalogue, choosing, pruning
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.store import DamagedError
+from sheepfs.admin.backup.targets.writing import write_point
+from sheepfs.admin.backup.vms import saved
+from sheepfs.admin.disks import snapshots
 from sheepfs.metadata.vm_sets import VmSet
 
 pytestmark = in_soak

@@ -5,13 +5,13 @@ import pytest
 from backups.in_memory import BLOCK, MemoryStore
 from backups.sites import VM, change, send, sites
 from e2e.soak import slow
-from sheepfs.api import snapshots, trash, vdis
-from sheepfs.api.backups import restoring, sending
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.hypervisor import vm_archive
-from sheepfs.api.quotas import set_quota
-from sheepfs.api.transfer import backup
+from sheepfs.admin.backup.targets import restoring, sending
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.disks import snapshots, trash, vdis
+from sheepfs.admin.disks.quotas import set_quota
+from sheepfs.admin.hypervisor import vm_archive
+from sheepfs.admin.transfer import backup
 from sheepfs.core.errors import QuotaExceededError, UsageError
 from sheepfs.core.names import OWN_TAG, STAND_IN
 from sheepfs.metadata.folder_usage import STATE_DISK_BYTES

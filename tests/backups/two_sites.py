@@ -11,11 +11,11 @@ from api.scheduling import add
 
 from backups.in_memory import MemoryStore
 from fakes.one_node import one_node
-from sheepfs.api.backups import repository, targets, writing
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.schedules import offsite, running
+from sheepfs.admin.backup.schedules import offsite, running
+from sheepfs.admin.backup.targets import repository, targets, writing
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
 from sheepfs.core.errors import UnreachableError
 
 

@@ -18,11 +18,11 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import Purpose
-from sheepfs.journal import HELD, Journal, create_file
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.store import LeaseKeeper
 from sheepfs.net.router import Router
+from sheepfs.runtime.journal import HELD, Journal, create_file
 from sheepfs.volume.volume import Volume
 from storaged.membership.membership import ensure_config
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError, SnapshotNotFoundError, UsageError, VdiExistsError
+from sheepfs.runtime.callbacks import read_bytes
 from sim.two_hosts import Two, tell_two
 
 

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from fakes.memory_etcd import FakeEtcd
-from sheepfs import turns
 from sheepfs.cluster.listing import NameCache
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import EntryRecord
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.runtime import turns
 
 KEYS = Keys("test")
 

@@ -12,10 +12,10 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import EventRecord, OpenerRecord
-from sheepfs.journal import CLUSTER, Journal, create_file, peek
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.event_log import EventRecords
 from sheepfs.mount.__main__ import _trial_journal, parse
+from sheepfs.runtime.journal import CLUSTER, Journal, create_file, peek
 from storaged.membership.membership import ensure_config
 
 KEYS = Keys("test")

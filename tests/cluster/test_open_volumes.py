@@ -12,9 +12,9 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.cluster.connecting import fetch_map
 from sheepfs.cluster.open_volumes import OpenVolumes
 from sheepfs.core.keys import Keys
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.router import Router
+from sheepfs.runtime.journal import Journal
 from sheepfs.volume.volume import Volume
 
 KEYS = Keys("test")

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem, without
-from sheepfs.api.nodes import say_without
+from sheepfs.admin.nodes.node_groups import holding, nowhere_to_go, removal_problem, without
+from sheepfs.admin.nodes.nodes import say_without
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.records import AliveRecord, NodeWish

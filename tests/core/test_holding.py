@@ -23,8 +23,8 @@ from sheepfs.core.holding import (
     FileEvent,
     Hold,
 )
-from sheepfs.hold_table import FILES, HELD, HOLDS, UNREPORTED, HoldTable
-from sheepfs.journal import VERSION, Journal, create_file
+from sheepfs.runtime.hold_table import FILES, HELD, HOLDS, UNREPORTED, HoldTable
+from sheepfs.runtime.journal import VERSION, Journal, create_file
 
 HERE = Path(__file__).parent
 NONE = frozenset()

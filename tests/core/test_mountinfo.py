@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from sheepfs import mountinfo
-from sheepfs.mountinfo import Mount
+from sheepfs.runtime import mountinfo
+from sheepfs.runtime.mountinfo import Mount
 
 TABLE = b"""\
 1 0 8:1 / / rw shared:1 master:2 - ext4 /dev/sda1 rw

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from fakes.waiting import DEADLINE_S
-from sheepfs import poller
 from sheepfs.net.transport import TCP
+from sheepfs.runtime import poller
 
 Run = Callable[[Callable[[], Awaitable[None]]], None]
 

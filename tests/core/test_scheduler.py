@@ -8,9 +8,9 @@ from statistics import median
 import pytest
 import trio
 
-from sheepfs import poller
 from sheepfs.core.traffic import KINDS, Traffic
-from sheepfs.scheduler import (
+from sheepfs.runtime import poller
+from sheepfs.runtime.scheduler import (
     ACTIVE_S,
     FRESH_S,
     LONGEST_CLAIM_S,

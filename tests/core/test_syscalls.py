@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from sheepfs import syscalls
 from sheepfs.mount import keeper
+from sheepfs.runtime import syscalls
 
 
 @pytest.fixture(params=["as built", "portable"])

@@ -1,11 +1,11 @@
-"""Tests of sheepfs.tasks."""
+"""Tests of sheepfs.runtime.tasks."""
 
 from __future__ import annotations
 
 import trio
 from trio.testing import MockClock
 
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 
 async def test_who_looks_around_now_and_then_wakes_up_with_all_others(

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepfs import syscalls
 from sheepfs.core.errors import UsageError
-from sheepfs.journal import Journal, check_version, create_file
-from sheepfs.write_cache import WriteCache
+from sheepfs.runtime import syscalls
+from sheepfs.runtime.journal import Journal, check_version, create_file
+from sheepfs.runtime.write_cache import WriteCache
 
 SIZE = 4096
 VDIS = (1, 2)
@@ -141,7 +141,7 @@ def test_version_2_refuses_only_a_journal_that_was_left_with_a_first_write(
 ) -> None:
     def check_as_version_2() -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("sheepfs.journal.VERSION", 2)
+            patch.setattr("sheepfs.runtime.journal.VERSION", 2)
             check_version(file)
 
     file = create_file()

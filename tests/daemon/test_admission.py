@@ -20,9 +20,9 @@ from sheepfs.core.features import FEATURES
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Header, Op, encode
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
-from storaged import admission, server
-from storaged.admission import Turns, next_of, surplus, too_large
-from storaged.server import Client, Server
+from storaged.net import admission, server
+from storaged.net.admission import Turns, next_of, surplus, too_large
+from storaged.net.server import Client, Server
 
 CLUSTER = "c" * 32
 

@@ -8,9 +8,9 @@ import trio
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import HEADER, Header, Op
-from sheepfs.scheduler import Scheduler
-from storaged.client import Client
-from storaged.disk_queues import _QUIET_SHARE, DiskQueues, Sharing
+from sheepfs.runtime.scheduler import Scheduler
+from storaged.net.client import Client
+from storaged.net.disk_queues import _QUIET_SHARE, DiskQueues, Sharing
 
 BUSY, QUIET = 1, 2
 DELAY_S = 0.5

@@ -20,7 +20,6 @@ import trio
 
 from e2e.soak import SOAK
 from fakes.garbage import Garbage
-from sheepctl.setup.token import Token
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.features import FEATURES
@@ -34,7 +33,8 @@ from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import Greeting
 from sheepfs.net.key_exchange import answer_keys
 from sheepfs.net.transport import Serve
-from storaged.server import Server
+from sheephost.system.token import Token
+from storaged.net.server import Server
 
 COUNT = 100_000 if SOAK else 1000
 COUNT_TLS = COUNT // 10

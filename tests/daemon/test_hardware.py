@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from storaged.drive_pauses import DrivePauses
-from storaged.hardware import ETCD_DATA, Hardware, etcd_directory, room_below
+from storaged.monitoring.drive_pauses import DrivePauses
+from storaged.monitoring.hardware import ETCD_DATA, Hardware, etcd_directory, room_below
+from storaged.monitoring.smart import READ_EVERY_S, Smart, SmartReports, parse
 from storaged.replica.diskwork import DiskWork
-from storaged.smart import READ_EVERY_S, Smart, SmartReports, parse
 from storaged.store.disk import Activity
 
 FAILING = {"serial_number": "S1", "smart_status": {"passed": False}}

@@ -17,8 +17,8 @@ from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
 from storaged.control import Control
 from storaged.leader.leader import Leader
-from storaged.presence import REMEMBERED, SILENT_S, Presence
-from storaged.server import Server
+from storaged.net.presence import REMEMBERED, SILENT_S, Presence
+from storaged.net.server import Server
 
 
 @dataclass

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from storaged.refusals import EVERY_S, LINES, Refusals, Refused
+from storaged.net.refusals import EVERY_S, LINES, Refusals, Refused
 
 
 async def test_a_flood_of_refusals_is_counted_and_not_logged(

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-import storaged.reports
+import storaged.monitoring.reports
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, wait_until
@@ -19,8 +19,8 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.traffic import Meter, Traffic
 from sheepfs.core.wire import MAX_PAYLOAD
-from storaged.reports import MAX_TEXT, MAX_VDIS, MountReports
-from storaged.server import Client
+from storaged.monitoring.reports import MAX_TEXT, MAX_VDIS, MountReports
+from storaged.net.server import Client
 
 
 async def test_a_write_counts_once_on_each_of_its_nodes_and_a_read_on_one(
@@ -160,8 +160,8 @@ def test_what_a_mount_can_make_a_daemon_keep_is_bounded() -> None:
 def test_a_reply_that_would_be_too_long_says_what_it_leaves_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert storaged.reports.MAX_REPLY_BYTES < MAX_PAYLOAD * 9 // 10
-    monkeypatch.setattr(storaged.reports, "MAX_REPLY_BYTES", 50_000)
+    assert storaged.monitoring.reports.MAX_REPLY_BYTES < MAX_PAYLOAD * 9 // 10
+    monkeypatch.setattr(storaged.monitoring.reports, "MAX_REPLY_BYTES", 50_000)
     reports = MountReports()
     for _ in range(2):
         reports.take(client(), report(*(row(v, "n" * MAX_TEXT) for v in range(64))))
@@ -187,7 +187,7 @@ def test_what_mounts_do_is_counted_from_their_first_report_on() -> None:
 def test_the_status_has_flushes_and_the_last_minutes_longest_request(monkeypatch) -> None:
     reports, mount = MountReports(), client()
     for at, worst_s, expected_s in ((1, 2.0, 2.0), (31, 0.5, 2.0), (62, 0.1, 0.5), (200, 0, 0)):
-        monkeypatch.setattr(storaged.reports, "wall_clock", lambda at=at: at)
+        monkeypatch.setattr(storaged.monitoring.reports, "wall_clock", lambda at=at: at)
         flushed = row(1, flush=Meter([at], 0, at * 1000).encode())
         reports.take(mount, {**report(flushed, at=at), "worst_s": worst_s})
         assert reports.status()["served_more"]["worst_s"] == expected_s

@@ -9,7 +9,7 @@ from fakes.waiting import wait_until
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import Record
-from storaged.settings import Setting
+from storaged.membership.settings import Setting
 
 KEY = Keys("test").setting("pace")
 

@@ -11,7 +11,7 @@ import trio
 
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.quickstart.processes import wait_for
-from storaged import standstill
+from storaged.monitoring import standstill
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,11 @@ import trio
 from fakes.slow_layer import slow_layer
 from fakes.static_cluster import PG_COUNT, StaticNode, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs import turns
 from sheepfs.core.geometry import data_object, make_layer, pg_of
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.link import next_request
-from storaged.server import Client
+from sheepfs.runtime import turns
+from storaged.net.server import Client
 from storaged.space.leftovers import Leftovers
 from storaged.space.live import Order
 from storaged.space.removal import Removal

@@ -20,14 +20,14 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from sheepctl.__main__ import main
-from sheepfs.service import run_program
+from sheepfs.runtime.service import run_program
 
 _loaded = multiprocessing.get_context("forkserver")
 _modules = [
     *("ctypes", "encodings.idna", "http.client", "tempfile", "sheepctl.__main__"),
     *(f"sheepctl.{name}" for name in ("json_errors", "progress_bar")),
     *(f"sheepctl.commands.{name}" for name in ("cluster", "node", "snapshot", "vdi")),
-    *("sheepfs.cluster.connecting", "sheepfs.api.analysis.replica_check"),
+    *("sheepfs.cluster.connecting", "sheepfs.admin.disks.replica_check"),
 ]
 _loaded.set_forkserver_preload(_modules)
 _polling = threading.Lock()

@@ -9,8 +9,8 @@ from typing import Any, NoReturn
 
 import trio
 
-from sheepfs import poller
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime import poller
 from storaged.replica.diskwork import DiskWork
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import DiskHealth, FileDisk

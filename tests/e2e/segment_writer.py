@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from e2e.running_store import segment_store
-from sheepfs import poller
+from sheepfs.runtime import poller
 from storaged.store.segments import files
 
 

@@ -8,12 +8,12 @@ import platform
 from e2e.debian_hosts import System
 from e2e.power_cycles import Writer
 from sheepctl.quickstart.processes import wait_for
-from sheepctl.setup.enrollment import read_key
 from sheepfs import kernels
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
 from sheepfs.kernels import block_reads
+from sheephost.system.enrollment import read_key
 
 WAIT_S = 240.0
 READ_LOCALLY = """

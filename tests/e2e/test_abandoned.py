@@ -12,12 +12,12 @@ import trio
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
-from sheepfs.callbacks import completion
 from sheepfs.cluster import abandoned
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume import crash_resync
 from sheepfs.volume.volume import Volume
 

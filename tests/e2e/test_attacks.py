@@ -39,7 +39,7 @@ from sheepfs.identity.roles import Role
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import Tcp, Transport
-from sheepfs.tasks import for_each
+from sheepfs.runtime.tasks import for_each
 
 pytestmark = slow
 

@@ -23,12 +23,12 @@ from e2e import forked
 from e2e.soak import SOAK, in_soak
 from fakes.s3_proxy import FULL, SLOW_DOWN, Fault, S3Proxy
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api.backups import restoring, targets
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.s3 import S3Store
+from sheepfs.admin.backup.targets import restoring, targets
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.s3 import S3Store
 
 pytestmark = in_soak
-forked.preload("sheepctl.commands.backup", "sheepfs.api.backups.s3")
+forked.preload("sheepctl.commands.backup", "sheepfs.admin.backup.targets.s3")
 
 SIZE = (9 << 20) + 512
 """Two packs."""

@@ -29,14 +29,14 @@ from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
-from sheepfs import mountinfo
-from sheepfs.api.backups import pruning
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.repository import Repository, pack_name, page_name
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.sealing import Key
+from sheepfs.admin.backup.targets import pruning
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.repository import Repository, pack_name, page_name
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.sealing import Key
 from sheepfs.metadata.vm_sets import STATE_FOLDER
 from sheepfs.mount import mountpoint
+from sheepfs.runtime import mountinfo
 
 pytestmark = [slow, needs_fuse]
 

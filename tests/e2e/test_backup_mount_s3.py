@@ -20,9 +20,9 @@ from e2e.soak import in_soak
 from fakes.s3_proxy import S3Proxy
 from fakes.waiting import BLOCKED_S
 from harness.prerequisites import needs
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.s3 import S3Store
-from sheepfs.api.backups.sealing import Key
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.s3 import S3Store
+from sheepfs.admin.backup.targets.sealing import Key
 
 pytestmark = [in_soak, needs_fuse, needs("mkfs.ext4", "debugfs", "partx")]
 

@@ -14,8 +14,8 @@ import sheepfs
 from e2e.mounted_cluster import Mounted, run
 from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api.backups import restoring, targets
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.backup.targets import restoring, targets
+from sheepfs.admin.transfer.access import Access
 
 pytestmark = in_soak
 

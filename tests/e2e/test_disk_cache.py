@@ -7,8 +7,8 @@ import os
 import pytest
 
 from e2e.power import LosableDisk, missing
-from sheepctl.setup import steps
 from sheepfs.identity import files
+from sheephost.plan import steps
 
 
 @pytest.fixture(params=["ext4", "xfs"])

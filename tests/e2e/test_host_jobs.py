@@ -21,7 +21,7 @@ from e2e.soak import in_soak
 from e2e.three_hosts import installed, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.host_settings import CLUSTER_SETTINGS, SETTINGS
+from sheepfs.runtime.host_settings import CLUSTER_SETTINGS, SETTINGS
 
 pytestmark = in_soak
 

@@ -9,7 +9,7 @@ from e2e.soak import only_at_full_length
 from e2e.transfer_site import SIZE
 
 pytestmark = only_at_full_length
-forked.preload("sheepctl.commands.backup", "sheepfs.api.backups.s3")
+forked.preload("sheepctl.commands.backup", "sheepfs.admin.backup.targets.s3")
 site = transfer_site.site
 
 

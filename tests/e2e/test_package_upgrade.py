@@ -13,10 +13,10 @@ from e2e.soak import in_soak
 from e2e.three_hosts import NAMES, installed, made_of, read_steps, typed, wait_healthy
 from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
-from sheepctl.setup.enrollment import is_renewal_due, read_key
-from sheepctl.setup.stored_authority import stored_authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
+from sheephost.restore.stored_authority import stored_authority
+from sheephost.system.enrollment import is_renewal_due, read_key
 
 OLD = "cfac6648"
 """Release 0.4, whose secrets are not sealed. test_repository_upgrade.py begins with 0.5."""

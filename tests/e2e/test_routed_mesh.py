@@ -14,7 +14,7 @@ from e2e.guest import PATH, REPOSITORY
 from e2e.soak import in_soak
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.storage_network import address_in
+from sheepfs.runtime.storage_network import address_in
 
 pytestmark = in_soak
 

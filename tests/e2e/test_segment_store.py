@@ -15,9 +15,9 @@ from segments.rig import MEDIUM, SMALL, audit, block, oid
 from e2e.power import LosableDisk, missing
 from e2e.running_store import segment_store
 from e2e.soak import SOAK, gate_cases, slow
-from sheepfs import poller
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.runtime import poller
 from storaged.store.disk import FileDisk, fits
 from storaged.store.rows import NOTHING, Delete, Write
 

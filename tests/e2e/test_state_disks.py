@@ -14,7 +14,7 @@ from e2e.soak import in_soak
 from e2e.test_schedules import UUID, WAIT_S, ask, not_soon, read, small_site
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api.hypervisor.vm_archive import Archive
+from sheepfs.admin.hypervisor.vm_archive import Archive
 
 pytestmark = [in_soak, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -18,13 +18,13 @@ from e2e.soak import in_soak, slow
 from fakes.waiting import DEADLINE_S, becomes_readable
 from sheepctl.quickstart.local_cluster import direct_opener, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
-from sheepctl.setup.departure import programs_with_disks
-from sheepfs.api.hypervisor import guests, local_vms
-from sheepfs.api.mounts import check_mount
-from sheepfs.api.transfer.source_locks import SourceLocks
+from sheepfs.admin.base.mounts import check_mount
+from sheepfs.admin.hypervisor import guests, local_vms
+from sheepfs.admin.transfer.source_locks import SourceLocks
 from sheepfs.core.errors import StillHeldError, UsageError
 from sheepfs.mount import keeper, worker_paths
 from sheepfs.mount.mountpoint import connection_at
+from sheephost.system.departure import programs_with_disks
 
 NO_LOCK = "Is another process using the image"
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from e2e.lone_node import LoneNode
-from sheepfs.service import is_io_flusher
+from sheepfs.runtime.service import is_io_flusher
 
 SERIAL = "writeback-test"
 """Of the guest's drive."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 Answer = Callable[["FakeAgent", trio.SocketStream], Awaitable[None]]
 

@@ -3,8 +3,8 @@
 import json
 from dataclasses import replace
 
-from sheepfs.api.analysis.drives import drives_of
-from sheepfs.api.checks.facts import Facts
+from sheepfs.admin.health.checks.facts import Facts
+from sheepfs.admin.nodes.drive_states import drives_of
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.features import FEATURES
 from sheepfs.core.node_status import NodeReport

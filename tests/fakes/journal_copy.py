@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from sheepfs.journal import Journal, create_file
+from sheepfs.runtime.journal import Journal, create_file
 
 
 def copied(journal: Journal) -> Journal:

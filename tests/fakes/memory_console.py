@@ -18,9 +18,9 @@ from fakes.browser import Browser
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
 from fakes.waiting import DEADLINE_S
-from sheepfs.api.console_users import UserBook, create_user
-from sheepfs.api.session import Answers, Session
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.base.session import Answers, Session
+from sheepfs.admin.platforms.console_users import UserBook, create_user
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.wire import Op

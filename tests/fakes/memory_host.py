@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 
 from ebs.local_machines import LocalMachines
-from sheepfs.api.ebs.records import InstanceRecord
+from sheepfs.admin.platforms.ebs.records import InstanceRecord
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.metadata.catalog import Catalog
 

@@ -39,7 +39,6 @@ from fakes import old_kernel
 from fakes.memory_backend import BLOCK, MemoryCluster, MemoryNamespace, memory_namespace
 from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import Journal
 from sheepfs.mount import __main__ as program
 from sheepfs.mount import file_requests as requests
 from sheepfs.mount import tap
@@ -47,6 +46,7 @@ from sheepfs.mount.__main__ import main
 from sheepfs.mount.copy_requests import CopyRequests
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.replies import Replies
+from sheepfs.runtime.journal import Journal
 
 
 def control(path: Path, command: str) -> None:

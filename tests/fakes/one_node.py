@@ -17,17 +17,17 @@ from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
 from fakes.static_cluster import PG_COUNT, StaticCluster
 from harness.scratch import SCRATCH
-from sheepfs.api.client import Client
-from sheepfs.api.transfer.access import Access
-from sheepfs.callbacks import completion
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.transfer.access import Access
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.records import ClusterConfig
-from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.router import Router
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.journal import Journal
+from sheepfs.runtime.tasks import plain_errors
 
 
 class Site(Access):

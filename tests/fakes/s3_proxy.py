@@ -16,7 +16,7 @@ from enum import Enum, auto
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from fakes.s3_server import APPENDER
-from sheepfs.api.backups.store import S3Access
+from sheepfs.admin.backup.targets.store import S3Access
 
 WAIT_S = 120.0
 

@@ -26,14 +26,14 @@ from sheepfs.core.map_delta import record_delta
 from sheepfs.core.wire import USAGE, MapRequest, Op
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
-from storaged.map_serving import answer_map_request
 from storaged.membership.hearsay import Hearsay
+from storaged.net.map_serving import answer_map_request
+from storaged.net.server import Server
 from storaged.recovery.peer_queries import PeerAnswers
 from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
 from storaged.replica.replica import Replica
-from storaged.server import Server
 from storaged.store.segments.sizes import Sizes
 from storaged.store.store import Store
 

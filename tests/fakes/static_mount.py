@@ -13,17 +13,17 @@ import trio
 
 from fakes.static_cluster import StaticCluster
 from fakes.waiting import DEADLINE_S
-from sheepfs.callbacks import completion
 from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.geometry import make_layer
 from sheepfs.core.records import Purpose, SnapshotRecord, VdiRecord
 from sheepfs.core.wire import Buffer
-from sheepfs.journal import HELD, Journal, create_file
 from sheepfs.metadata.attach import Attachment
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.journal import HELD, Journal, create_file
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured, capture, copy_maps
 from sheepfs.volume.frozen import FrozenVolume

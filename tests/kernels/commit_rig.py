@@ -24,12 +24,12 @@ from sheepfs.mount.lanes import Lanes
 from sheepfs.net.connection import Connection
 from sheepfs.net.link import Link, next_requests
 from sheepfs.replication.replicator import Replicator
-from sheepfs.scheduler import Scheduler
+from sheepfs.runtime.scheduler import Scheduler
+from sheepfs.runtime.write_cache import WriteCache
 from sheepfs.volume import commit_lease
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.write_back import WriteBack
 from sheepfs.volume.write_gate import OPEN
-from sheepfs.write_cache import WriteCache
 
 FH, OBJECTS = 1, 6
 """Object `OBJECTS` is frozen, the next is being created, and the last has unknown replicas."""

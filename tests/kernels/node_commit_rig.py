@@ -16,14 +16,15 @@ from segments.rig import block, oid
 from fakes.static_cluster import PG_COUNT, static_cluster
 from fakes.waiting import DEADLINE_S, becomes_readable
 from kernels.lane_rigs import SESSION, Peer
-from sheepfs import kernels, poller
+from sheepfs import kernels
 from sheepfs.core import wire
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, pg_of
 from sheepfs.core.wire import FLAG_CREATE, FLAG_EARLY, FLAG_FLUSH, HEADER, REPLY, Header, Op
 from sheepfs.kernels import node_lane
-from storaged.client import Client
-from storaged.disk_queues import DiskQueues
+from sheepfs.runtime import poller
+from storaged.net.client import Client
+from storaged.net.disk_queues import DiskQueues
 from storaged.replica.read_lane import ReadLane
 from storaged.replica.stillness import Stillness
 from storaged.store.segments.sizes import Sizes
@@ -210,6 +211,6 @@ def tell(story, path, form, is_sealed=False, sizes=SIZES):
         patch("storaged.store.segments.store.secrets", SimpleNamespace(randbits=lambda _: TOKEN)),
         patch("storaged.store.segments.audit.Audit.is_enabled", True),
         patch("fakes.static_cluster.SMALL_STORE", sizes),
-        patch("sheepfs.turns.TURN_S", 3600),
+        patch("sheepfs.runtime.turns.TURN_S", 3600),
     ):
         return poller.run(main).unwrap()

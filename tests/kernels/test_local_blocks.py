@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 from fakes.drive import Drive, Spot, answer
 from fakes.small_store import SMALL_STORE
 from fakes.waiting import BLOCKED_S, wait_until
-from sheepfs import buffers, kernels, poller
+from sheepfs import kernels
 from sheepfs.core import segment_view as layout
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
@@ -23,6 +23,7 @@ from sheepfs.core.withheld import withheld_sum
 from sheepfs.kernels import local_blocks
 from sheepfs.replication import local_segments
 from sheepfs.replication.local_segments import LocalNode
+from sheepfs.runtime import buffers, poller
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.rows import NOTHING, Block, Delete, Patch, Write
 from storaged.store.segments.keys import record_key

@@ -13,16 +13,17 @@ from mount.tapped import request
 from e2e.soak import in_soak
 from kernels.commit_rig import FH, OBJECTS, SIZE, CommitRig
 from kernels.lane_rigs import LAYER
-from sheepfs import kernels, scheduler
+from sheepfs import kernels
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.kernels import mount_commits, mount_lane
 from sheepfs.mount import commit_lane, protocol
 from sheepfs.replication import sending
+from sheepfs.runtime import scheduler
+from sheepfs.runtime.write_cache import WriteCache
 from sheepfs.volume import cacheable
 from sheepfs.volume.write_gate import GateState
-from sheepfs.write_cache import WriteCache
 
 BLOCK = b"x" * BLOCK_SIZE
 
@@ -34,7 +35,7 @@ def new_rig(monkeypatch, autojump_clock):
         forms = {"C": kernels.compiled("mount_lane"), "twin": mount_lane, "ordinary": None}
         return CommitRig(forms[form], is_sealed)
 
-    monkeypatch.setattr("sheepfs.turns.TURN_S", 1000)
+    monkeypatch.setattr("sheepfs.runtime.turns.TURN_S", 1000)
     return make
 
 

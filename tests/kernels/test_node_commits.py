@@ -19,7 +19,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, index_of, layer_of
 from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, FLAG_EARLY, MAX_WRITES, Op
 from sheepfs.kernels import node_commits
 from sheepfs.kernels.node_commits import Commits
-from sheepfs.scheduler import WIDE_WINDOW, Lane, Turn
+from sheepfs.runtime.scheduler import WIDE_WINDOW, Lane, Turn
 from sim.planted_packs import edit
 from storaged.replica.commit_lane import CommitLane
 from storaged.store.segments.journal import Journal

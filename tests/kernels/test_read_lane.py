@@ -21,11 +21,12 @@ from kernels.lane_rigs import (
     data_of,
     drain,
 )
-from sheepfs import kernels, scheduler
+from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
 from sheepfs.core.wire import FLAG_READER, FLAG_SHOW, READS_ROW, REPLY, Op, encode
 from sheepfs.kernels import lane, mount_lane, node_lane
 from sheepfs.mount import lanes, protocol
+from sheepfs.runtime import scheduler
 from sim.planted_packs import edit
 
 pytestmark = slow

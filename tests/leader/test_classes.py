@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepfs.api.analysis.classes import changed, class_advice, class_reasons, cold_problem
-from sheepfs.api.analysis.node_groups import nowhere_to_go
+from sheepfs.admin.nodes.class_changes import changed, class_advice, class_reasons, cold_problem
+from sheepfs.admin.nodes.node_groups import nowhere_to_go
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall, with_stand_ins
 from sheepfs.core.features import CLASSES, FEATURES

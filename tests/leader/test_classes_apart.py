@@ -2,10 +2,10 @@
 
 from types import SimpleNamespace
 
-from sheepfs.api.analysis.classes import changed, leaving_problem
-from sheepfs.api.analysis.decommission import data_objections
-from sheepfs.api.analysis.node_groups import nowhere_to_go
-from sheepfs.api.disk_classes import _takes_writes
+from sheepfs.admin.nodes.class_changes import changed, leaving_problem
+from sheepfs.admin.nodes.decommission import data_objections
+from sheepfs.admin.nodes.disk_classes import _takes_writes
+from sheepfs.admin.nodes.node_groups import nowhere_to_go
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.pools import make_pool
 from storaged.leader.ejection import ejected

@@ -9,7 +9,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.net.transport import TCP
 from storaged.leader.ping import ping
 from storaged.leader.reachability import Outcome, Reachability
-from storaged.server import Server
+from storaged.net.server import Server
 
 RUN = (1, 100)
 CLUSTER = "c" * 32

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from leader.test_absence import FIVE, OUT_AFTER_S, THREE, TIB, Site, filled
-from sheepfs.api.analysis.decommission import data_objections
+from sheepfs.admin.nodes.decommission import data_objections
 from sheepfs.api.analysis.placement import placement_advice
 from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.records import NodeWish

@@ -19,7 +19,7 @@ from fakes.stores import open_store
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
-from sheepfs.api import session as cluster_session
+from sheepfs.admin.base import session as cluster_session
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import DiskError, NoSpaceError, ProtocolError, SheepError, UsageError

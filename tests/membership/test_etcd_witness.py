@@ -8,10 +8,10 @@ import trio
 from fakes.memory_console import MAP
 from fakes.memory_etcd import FakeServer
 from fakes.waiting import wait_until
-from sheepfs.api.disks import create_vdi
-from sheepfs.api.health import get_health
-from sheepfs.api.nodes import ok_to_stop
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.disks.steps import create_vdi
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.nodes.nodes import ok_to_stop
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
@@ -20,7 +20,7 @@ from sheepfs.core.records import ClusterConfig
 from sheepfs.core.seen import EtcdMemory, LastWrite
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.recovery.procedure import accept, propose_acceptance
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership.etcd_witness import NOTE, decode_note, encode_note
 from storaged.membership.membership import ALIVE_TTL_S

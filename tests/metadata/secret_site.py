@@ -5,8 +5,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 from fakes.memory_etcd import FakeServer
-from sheepctl.setup import sealing
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -15,6 +14,7 @@ from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.roles import Role
 from sheepfs.metadata import key_transfer, secret_records
 from sheepfs.metadata.catalog import Catalog
+from sheephost.restore import sealing
 
 KEYS = Keys("test")
 PATH, SECRET = KEYS.backup_targets + "offsite", b"the key of all backups"

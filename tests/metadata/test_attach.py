@@ -28,7 +28,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd, LeaseGoneError, LeaseKeeper
 from sheepfs.metadata.transactions import merge
 from sheepfs.metadata.unlock import force_unlock
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 KEYS = Keys("test")
 TTL_S = 10

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from fakes.memory_etcd import FakeEtcd
-from sheepfs.api.schedules import leases
+from sheepfs.admin.backup.schedules import leases
 from sheepfs.core.errors import UnreachableError
 from sheepfs.metadata.store import LeaseKeeper, leased
 

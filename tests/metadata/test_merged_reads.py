@@ -16,7 +16,7 @@ from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.merged_calls import MOST_MERGED, MOST_SINGLE, MergedCalls
 from sheepfs.metadata.store import Reading
 from sheepfs.metadata.transactions import Records
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 

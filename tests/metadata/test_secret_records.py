@@ -7,9 +7,7 @@ import pytest
 from fakes.memory_etcd import FakeServer
 from metadata.secret_site import HOSTS, KEYS, PATH, SECRET, make_site
 from sheepctl.commands import cluster_key
-from sheepctl.setup import enrollment, sealing
-from sheepctl.setup.stored_authority import DATABASE, stored_authority
-from sheepfs.api.alerts.status import ServiceRecord, service_key
+from sheepfs.admin.health.alerts.status import ServiceRecord, service_key
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
@@ -25,6 +23,9 @@ from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.secret_records import NoKeyError, SealRecord
 from sheepfs.metadata.transactions import Draft
+from sheephost.restore import sealing
+from sheephost.restore.stored_authority import DATABASE, stored_authority
+from sheephost.system import enrollment
 
 SECURITY = KEYS.setting("security")
 KEY_TEXT = (

@@ -14,7 +14,7 @@ import trio
 from e2e.soak import slow
 from fakes.etcd_process import EtcdProcess
 from fakes.waiting import DEADLINE_S
-from sheepfs.api.session import open_store
+from sheepfs.admin.base.session import open_store
 from sheepfs.cluster.connecting import probe_etcd
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys

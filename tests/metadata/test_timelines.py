@@ -16,13 +16,13 @@ from sheepfs.core.metadata_export import Export, imported
 from sheepfs.core.records import ClusterConfig, FencingRecord, VdiRecord
 from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import Past, Term, Verdict, parse_chain, seen_from
-from sheepfs.journal import HELD, Journal
 from sheepfs.metadata.history import WentBackError
 from sheepfs.net.router import Router
 from sheepfs.recovery import admission, sources
 from sheepfs.recovery.admission import Arrival, DivergedRecord
 from sheepfs.recovery.procedure import import_metadata
 from sheepfs.recovery.sources import Copy
+from sheepfs.runtime.journal import HELD, Journal
 from storaged.store import superblock
 
 CLUSTER, KEYS = "c" * 32, Keys("test")

@@ -11,7 +11,7 @@ from sheepfs.cluster.mount_metrics import mount_metrics
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.traffic import Meter, Traffic
 from sheepfs.monitoring.exposition import family, histogram, labels
-from storaged.metrics import cluster_metrics
+from storaged.monitoring.metrics import cluster_metrics
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))

@@ -12,12 +12,12 @@ import trio
 
 from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.waiting import wait_until
-from sheepfs.journal import Journal
 from sheepfs.mount import protocol
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import Tap, socketpair
 from sheepfs.mount.unanswered import Unanswered
+from sheepfs.runtime.journal import Journal
 
 
 @asynccontextmanager

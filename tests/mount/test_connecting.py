@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import Journal
 from sheepfs.mount.__main__ import _connected, parse
+from sheepfs.runtime.journal import Journal
 
 
 @pytest.mark.parametrize(("wait_s", "comes"), [(0, False), (20, False), (60, True)])

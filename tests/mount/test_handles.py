@@ -17,8 +17,8 @@ from sheepfs.core.errors import (
     UnreachableError,
     VdiNotFoundError,
 )
-from sheepfs.journal import Journal
 from sheepfs.mount.handles import Handles
+from sheepfs.runtime.journal import Journal
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from trio.testing import wait_all_tasks_blocked
 
 from fakes.waiting import wait_until
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import create_file
 from sheepfs.mount import keeper
 from sheepfs.mount.handover import Handover, is_awaited
+from sheepfs.runtime.journal import create_file
 
 
 class Server:

@@ -18,7 +18,7 @@ from sheepfs.core.errors import FencedError
 from sheepfs.mount import protocol
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S
-from sheepfs.scheduler import WIDE_WINDOW
+from sheepfs.runtime.scheduler import WIDE_WINDOW
 from sheepfs.volume.throttle import Throttle
 
 
@@ -50,7 +50,7 @@ async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
     """It would land on top of what the program wrote after the error."""
     async with tap_with_a_disk(nursery) as (tap, handles, vdi):
         handle = await handles.open(vdi, os.O_RDWR)
-        monkeypatch.setattr("sheepfs.scheduler.STUCK_S", 2 * INTERRUPT_GRACE_S)
+        monkeypatch.setattr("sheepfs.runtime.scheduler.STUCK_S", 2 * INTERRUPT_GRACE_S)
         started: dict[int, Done] = {}
         monkeypatch.setattr(
             handle.node.volume, "write", lambda offset, data, done: started.update({offset: done})

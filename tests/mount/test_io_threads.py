@@ -19,13 +19,14 @@ from mount.test_read_lane import (
     reading,
     writes_and_snapshots,
 )
-from sheepfs import kernels, poller
+from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.mount import io_threads
 from sheepfs.mount.io_threads import IoThreads
 from sheepfs.mount.unanswered import Unanswered
 from sheepfs.replication import local_segments
-from sheepfs.scheduler import REQUEST_COST
+from sheepfs.runtime import poller
+from sheepfs.runtime.scheduler import REQUEST_COST
 
 pytestmark = slow
 

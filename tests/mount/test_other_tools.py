@@ -10,9 +10,9 @@ from e2e.soak import slow
 from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.memory_mount import control
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import Journal
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.namespace import Directory
+from sheepfs.runtime.journal import Journal
 
 HANDLES = """
 import ctypes

@@ -21,7 +21,6 @@ from fakes.static_cluster import static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from mount.tapped import request, tap_with_a_disk
-from sheepfs import poller
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
 from sheepfs.core.wire import FLAG_SHOW, READS_ROW, Op
 from sheepfs.kernels import block_reads, node_lane
@@ -35,7 +34,8 @@ from sheepfs.net.link import connect_node
 from sheepfs.net.router import Router
 from sheepfs.replication import local_segments
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.scheduler import (
+from sheepfs.runtime import poller
+from sheepfs.runtime.scheduler import (
     NARROW_WINDOW,
     REQUEST_COST,
     SMALL_COST,

@@ -8,7 +8,14 @@ from mount import tapped
 from mount.tapped import tap_with_a_disk
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.mount.protocol import Op
-from sheepfs.scheduler import ACTIVE_S, MEDIUM_WINDOW, REQUEST_COST, WIDE_WINDOW, Lane, Party
+from sheepfs.runtime.scheduler import (
+    ACTIVE_S,
+    MEDIUM_WINDOW,
+    REQUEST_COST,
+    WIDE_WINDOW,
+    Lane,
+    Party,
+)
 
 DEPTH = 256
 SLOW_S, FAST_S = 0.02, 0.001

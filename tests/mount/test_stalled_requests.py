@@ -10,12 +10,12 @@ import trio
 
 from e2e.soak import slow
 from mount.tapped import burst, request, writing
-from sheepfs.callbacks import completion
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.hold_table import UNREPORTED
 from sheepfs.mount import protocol
 from sheepfs.mount.protocol import FallocateMode, Op
 from sheepfs.mount.qemu_callers import QemuCallers
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.hold_table import UNREPORTED
 
 pytestmark = slow
 QEMU, FIO = 100, 200

@@ -14,8 +14,8 @@ from e2e.soak import in_soak, slow
 from e2e.volatile_device import VolatileDevice
 from fakes.mount_process import PROGRAM, TIMEOUT_S, environment
 from sheepctl.quickstart.processes import process_start, wait_for
-from sheepfs.journal import create_file
 from sheepfs.mount import keeper
+from sheepfs.runtime.journal import create_file
 
 APPENDER = """
 fd = os.open("a.raw", os.O_RDWR | os.O_CREAT | os.O_APPEND)

@@ -7,10 +7,10 @@ import select
 import trio
 
 from mount.tapped import burst, request, writing
-from sheepfs import poller
 from sheepfs.mount import protocol
 from sheepfs.mount import tap as tap_module
 from sheepfs.mount.protocol import Op
+from sheepfs.runtime import poller
 
 SIZE = 64 << 10
 

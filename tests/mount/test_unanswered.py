@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from mount.tapped import Kernel
-from sheepfs import journal as journals
 from sheepfs.core.errors import UsageError
-from sheepfs.journal import CACHE_SIZE, REQUESTS_VERSION, Journal, create_file
 from sheepfs.mount import unanswered
 from sheepfs.mount.protocol import MAX_WRITE, Op
 from sheepfs.mount.unanswered import SLOTS_AT, WARM_BYTES, Unanswered
+from sheepfs.runtime import journal as journals
+from sheepfs.runtime.journal import CACHE_SIZE, REQUESTS_VERSION, Journal, create_file
 
 
 class Killed(BaseException):

@@ -9,7 +9,6 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import Journal
 from sheepfs.mount import worker_paths
 from sheepfs.mount.__main__ import PROGRAM, _leave_when_safe, _watch_signals, parse
 from sheepfs.mount.handover import Handover
@@ -18,6 +17,7 @@ from sheepfs.mount.redirects import Redirects
 from sheepfs.mount.session import Wishes
 from sheepfs.mount.worker_choice import FRONT, Server, choose
 from sheepfs.mount.worker_metrics import merge
+from sheepfs.runtime.journal import Journal
 
 DISK, OTHER = 7, 8
 

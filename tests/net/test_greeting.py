@@ -13,7 +13,7 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.seen import HighestSeen
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
-from storaged.server import Server
+from storaged.net.server import Server
 
 CLUSTER = "c" * 32
 

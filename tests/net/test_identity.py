@@ -33,7 +33,7 @@ from sheepfs.net.link import Link, connect_node, next_request
 from sheepfs.net.tls import TlsTransport
 from sheepfs.net.transport import TCP, Tcp, TcpTransport
 from storaged.leader.ping import ping
-from storaged.server import WEIGH_EVERY_S, Client, Server
+from storaged.net.server import WEIGH_EVERY_S, Client, Server
 
 CLUSTER = "c" * 32
 SECRET = b"what only the other side may read " * 1000
@@ -409,7 +409,7 @@ async def test_who_is_connected_for_long_comes_back_with_the_certificate_that_he
     ):
         await trio.sleep(2 * WEIGH_EVERY_S)
         await link.call(Op.PING)
-        monkeypatch.setattr("storaged.server.OLD_S", 0.1)
+        monkeypatch.setattr("storaged.net.server.OLD_S", 0.1)
         await wait_until(lambda: link.lost)
 
 

@@ -10,7 +10,6 @@ from functools import wraps
 import pytest
 import trio
 
-from sheepfs import buffers, poller
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import MAX_FRAME, Op, encode
 from sheepfs.identity.sealing import PayloadKey, Seal
@@ -18,6 +17,7 @@ from sheepfs.kernels import socket_queues
 from sheepfs.net import socket_threads
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, TcpTransport
+from sheepfs.runtime import buffers, poller
 
 pytestmark = pytest.mark.usefixtures("free_buffers")
 

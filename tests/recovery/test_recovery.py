@@ -19,11 +19,11 @@ from sheepfs.core.geometry import data_object, make_layer
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.object_lists import list_piece
+from storaged.net.server import Client
 from storaged.recovery import recovery as recovery_module
 from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import Join, Plan
 from storaged.replica.local import RETRY_DELAY_S
-from storaged.server import Client
 
 
 class Stuck(Recovery):

@@ -13,16 +13,8 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 SOURCE = ("sheepfs", "storaged", "tools")
-PACKAGES = (
-    "sheepfs",
-    "storaged",
-    "sheepctl",
-    "sheephost",
-    "ebs",
-    "console",
-    "sheepfs_csi",
-    "local",
-)
+FRONT_ENDS = ("sheepctl", "ebs", "console", "sheepfs_csi", "local")
+PACKAGES = ("sheepfs", "storaged", "sheephost", *FRONT_ENDS)
 
 
 def released_modules(release):

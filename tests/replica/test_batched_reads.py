@@ -18,13 +18,13 @@ from fakes.static_cluster import StaticCluster, counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import wait_until
 from replica.cold_reads import make_cold, put_in_place
-from sheepfs import poller
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, map_object
 from sheepfs.core.wire import MAX_READS, READS_ROW, Op
 from sheepfs.kernels import block_reads
 from sheepfs.replication.read_batches import ReadsFrame
+from sheepfs.runtime import poller
+from sheepfs.runtime.callbacks import read_bytes
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
 from storaged.replica.damage import DAMAGED

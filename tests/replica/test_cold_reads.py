@@ -10,7 +10,7 @@ from storaged.replica.segment_reads import BATCH
 
 
 async def test_reads_that_come_together_share_a_thread(tmp_path, monkeypatch):
-    monkeypatch.setattr("sheepfs.turns.TURN_S", 60)
+    monkeypatch.setattr("sheepfs.runtime.turns.TURN_S", 60)
     async with static_cluster(tmp_path, 1) as (cluster, router):
         blocks = [bytes([n + 1]) * BLOCK for n in range(BATCH + 3)]
         await change(cluster, router, OID, b"".join(blocks), 0, V)

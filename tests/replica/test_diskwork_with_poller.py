@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from fakes.waiting import wait_until
-from sheepfs import poller
+from sheepfs.runtime import poller
 from storaged.replica import diskwork
 
 

@@ -15,9 +15,9 @@ from fakes.drive import Drive
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until
 from replica.cold_reads import make_cold, put_in_place
-from sheepfs import poller
 from sheepfs.core.geometry import data_object
 from sheepfs.kernels.block_reads import MOST_ROWS, read_blocks
+from sheepfs.runtime import poller
 
 pytestmark = slow
 OID = data_object(LAYER, 0)

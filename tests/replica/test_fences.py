@@ -14,8 +14,8 @@ from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.object_lists import TIMEOUT_S, learn_fences
-from sheepfs.tasks import gather
-from storaged.server import Client
+from sheepfs.runtime.tasks import gather
+from storaged.net.server import Client
 
 
 @pytest.mark.usefixtures("short_pieces")

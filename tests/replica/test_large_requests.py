@@ -13,8 +13,8 @@ from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
 from replica.cold_reads import put_in_place
 from replica.test_batched_reads import OID
-from sheepfs import buffers, poller
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.runtime import buffers, poller
 from storaged.store.segments import bulk_reads
 
 pytestmark = pytest.mark.usefixtures("free_buffers")

@@ -8,7 +8,7 @@ from segments.rig import SMALL
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.scheduler import ACTIVE_S, Lane, Party, Scheduler
+from sheepfs.runtime.scheduler import ACTIVE_S, Lane, Party, Scheduler
 from storaged.replica.pacing import BUSY_PIECE, PIECE, TERMS, Pacer, Work
 from storaged.store.disk import DiskHealth
 from storaged.store.fast_path import FastPath

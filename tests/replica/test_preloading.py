@@ -13,10 +13,10 @@ from fakes.drive import Drive
 from fakes.static_cluster import PG_COUNT
 from replica.cold_reads import make_cold, put_in_place
 from replica.test_segment_changes import holder_of, row
-from sheepfs import poller
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import BLOCK_SIZE, pg_of
 from sheepfs.core.wire import READS_ROW, Op
+from sheepfs.runtime import poller
 from storaged.replica.batched_reads import BatchedReads
 from storaged.store.rows import NOTHING, Write
 from storaged.store.waiting import ask

@@ -13,7 +13,6 @@ import trio.testing
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import FencedError, RecoveringError, StaleObjectError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer, pg_of
 from sheepfs.core.records import RecoveryRecord
@@ -22,6 +21,7 @@ from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import OperationError, completion
 from storaged.replica.pacing import PIECE
 from storaged.replica.resync_from_peer import Transfer
 

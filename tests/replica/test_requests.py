@@ -10,9 +10,9 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from sheepfs.core.errors import NoSpaceError, RecoveringError, SheepError, Status
 from sheepfs.core.wire import HEADER_SIZE, Header
+from storaged.net.server import Client
 from storaged.replica.gate import Refusal
 from storaged.replica.requests import Requests
-from storaged.server import Client
 
 OID, OTHER = 5, 6
 

@@ -14,8 +14,8 @@ from replica.test_segment_changes import holder_of, row
 from sheepfs.core.geometry import BLOCK_SIZE, pg_of
 from sheepfs.core.traffic import Meter
 from sheepfs.core.wire import READS_ROW, Op
-from sheepfs.scheduler import REQUEST_COST
-from storaged.disk_queues import DiskQueues
+from sheepfs.runtime.scheduler import REQUEST_COST
+from storaged.net.disk_queues import DiskQueues
 from storaged.replica.batched_reads import BatchedReads
 from storaged.store.segments.files import MOST_RUNS
 from storaged.store.waiting import ask

@@ -7,7 +7,6 @@ from segments.rig import block, oid
 
 from fakes.static_cluster import PG_COUNT, Credulous, static_cluster
 from fakes.waiting import wait_until
-from sheepfs import poller, turns
 from sheepfs.core.errors import Status, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, layer_of, make_layer, pg_of
 from sheepfs.core.wire import (
@@ -21,6 +20,7 @@ from sheepfs.core.wire import (
 )
 from sheepfs.net import connection
 from sheepfs.net.link import next_request
+from sheepfs.runtime import poller, turns
 from storaged.store.waiting import ask
 
 

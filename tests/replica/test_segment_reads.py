@@ -10,8 +10,8 @@ from fakes.waiting import wait_until
 from replica import test_batched_reads as batched
 from replica.cold_reads import make_cold, put_in_place, read_together
 from replica.one_object import BLOCK, OID, V, change
-from sheepfs import poller
 from sheepfs.core.wire import FLAG_AHEAD, Op
+from sheepfs.runtime import poller
 from storaged.replica import batched_reads
 
 

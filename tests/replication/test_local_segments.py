@@ -17,15 +17,15 @@ from fakes.static_cluster import counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from replication.page_cache import evict
-from sheepfs import poller
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import READS_ROW, Op
 from sheepfs.net.epoch_proofs import take_mark
 from sheepfs.replication import local_segments
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.scheduler import REQUEST_COST
+from sheepfs.runtime import poller
+from sheepfs.runtime.callbacks import read_bytes
+from sheepfs.runtime.scheduler import REQUEST_COST
 from storaged.replica import view_filler
 from storaged.replica.batched_reads import BatchedReads
 

@@ -12,12 +12,12 @@ from e2e.soak import slow
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
 from fakes.waiting import wait_until
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import FLAG_EARLY, Op, encode, prepare_writes
 from sheepfs.net.link import next_request
 from sheepfs.replication.object_writes import ObjectState
+from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume.write_back import MOST_AHEAD
 
 

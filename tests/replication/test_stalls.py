@@ -10,8 +10,8 @@ import trio
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from sheepfs.callbacks import read_bytes
 from sheepfs.replication import stalls
+from sheepfs.runtime.callbacks import read_bytes
 
 BLOCK = 4096
 

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import trio
 
+from sheepfs.admin.repair.scrub import scrub_state
 from sheepfs.api.analysis.late_scrubs import scrub_reasons
-from sheepfs.api.scrub import scrub_state
 from sheepfs.core.records import ScrubRecord
 from storaged.scrub.findings import Findings, decode, encode
 from storaged.scrub.schedule import DAY_S, Kind

@@ -25,11 +25,11 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import LayerRecord, ScrubRecord, VdiRecord
 from sheepfs.core.wire import FLAG_FORWARD, Op
 from sheepfs.metadata.catalog import Catalog
+from storaged.membership.settings import Setting
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub import scrubber as scrub
 from storaged.scrub.schedule import Kind
 from storaged.scrub.scrubber import Scrubber
-from storaged.settings import Setting
 from storaged.store.segments.record import PAGE_SLOTS
 
 pytestmark = [slow, pytest.mark.usefixtures("short_pieces")]

@@ -18,8 +18,8 @@ from ageing.model import KIB
 from ageing.site import Usage
 from ageing.workload import RUNS_PER_WEEK, Workload
 
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import Client
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import Client
 from sheepfs.cluster import accounts, lookups
 from sheepfs.cluster.connecting import join
 from sheepfs.core import map_delta
@@ -33,8 +33,9 @@ from sim.machine import HOST
 from sim.packed_cluster import within
 from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, PORT, World, down
-from storaged import presence, reports
 from storaged.cold import policies
+from storaged.monitoring import reports
+from storaged.net import presence
 from storaged.space import ledger
 from storaged.store import streams, token_log
 from storaged.store.segments import kin, store

@@ -5,7 +5,7 @@ import time
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from sheepfs.api.backups.directory import DirectoryStore
+from sheepfs.admin.backup.targets.directory import DirectoryStore
 
 
 @contextmanager

@@ -2,12 +2,13 @@
 
 import trio
 
-from sheepfs.api import classes, vdis
-from sheepfs.api.client import Client
-from sheepfs.api.default_copies import set_default_copies
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.nodes import classes
+from sheepfs.admin.nodes.default_copies import set_default_copies
 from sheepfs.core.pools import make_pool
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import read_bytes
 from sim.class_moves import pools_named_by
 from sim.stories import MIB, tell, write
 from sim.world import POLL_S, PORT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from sheepfs.poller import Handler
+from sheepfs.runtime.poller import Handler
 from sim.world import SimNode
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import write_all

@@ -18,7 +18,7 @@ from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UnreachableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.records import HolderRecord
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from sim.machine import HOST
 from sim.operations import Operations, State
 from sim.scenario import Outcome, Size

@@ -1,7 +1,7 @@
 """Fill the drives of a cluster with packed data, and free space on them again."""
 
-from sheepfs.callbacks import completion
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.runtime.callbacks import completion
 from sim.packed_cluster import DISK
 
 RESERVE = 1 << 30

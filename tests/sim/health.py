@@ -1,6 +1,6 @@
 """The health of a simulated cluster whose nodes all run."""
 
-from sheepfs.api.checks.verdict import assess
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.core.wire import Op
 
 

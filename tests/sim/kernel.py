@@ -26,7 +26,6 @@ from fakes.journal_copy import copied
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, to_errno
-from sheepfs.journal import Journal, create_file
 from sheepfs.kernels import mount_commits
 from sheepfs.kernels.mount_lane import Shared
 from sheepfs.mount import bursts, protocol
@@ -38,6 +37,7 @@ from sheepfs.mount.protocol import RESENT, FallocateMode, LockType, Op
 from sheepfs.mount.read_lane import ReadLane
 from sheepfs.mount.replies import Replies
 from sheepfs.net.link import next_requests
+from sheepfs.runtime.journal import Journal, create_file
 from sim.lanes import SimPoller
 from sim.machine import HOST
 from sim.network import DEVICE, SimHost

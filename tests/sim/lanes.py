@@ -26,7 +26,7 @@ from sheepfs.kernels.block_reads import read_blocks
 from sheepfs.mount import commit_lane
 from sheepfs.mount import read_lane as mount_side
 from sheepfs.net import lane_switch
-from sheepfs.poller import Handler, Poller, Wait
+from sheepfs.runtime.poller import Handler, Poller, Wait
 from sheepfs.volume import reading
 from sim.direct_appends import SimWriter
 from sim.machine import HOST, ProcessDisk

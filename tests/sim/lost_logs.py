@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from sheepfs.api.damage import list_damage
-from sheepfs.callbacks import OperationError, read_bytes
+from sheepfs.admin.repair.damage import list_damage
+from sheepfs.runtime.callbacks import OperationError, read_bytes
 from sim.directories import remove_file
 from sim.outages import OLD, ZEROS, end, health, start
 from sim.stories import MIB, change, tell

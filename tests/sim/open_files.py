@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 import trio
 
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from sim.kernel import SimMount
 from sim.stories import MIB, tell
 

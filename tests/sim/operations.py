@@ -13,12 +13,12 @@ from random import Random
 
 import trio
 
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import snapshot_file, split_name
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, replaced_by_rollback
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST

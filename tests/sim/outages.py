@@ -9,13 +9,13 @@ from unittest.mock import patch
 import trio
 
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.analysis.health import assess
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.nodes.figures import assess
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.errors import SheepError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import read_bytes
 from sim.directories import copy_of
 from sim.enumeration.admin import Admin
 from sim.planted_outages import nothing

@@ -9,14 +9,14 @@ from random import Random
 import pytest
 import trio
 
-from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.cold_records import NO_POOL, ColdPoolRecord, PackingRecord
 from sheepfs.core.cold_records import ColdPolicy as Policy
 from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, is_map_object
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
+from sheepfs.runtime.tasks import plain_errors
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.packing import POOLS, Packing

@@ -1,6 +1,6 @@
 """Planted bugs that make health lie, and that `truth/watch.py` finds."""
 
-from sheepfs.api.checks import copies, verdict
+from sheepfs.admin.health.checks import copies, verdict
 from sheepfs.cluster.stall_reporter import StallReporter
 
 

@@ -1,6 +1,6 @@
 """Planted bugs that let a recovery destroy data. `disasters/test_stories.py` finds each."""
 
-from sheepfs.api import doubts
+from sheepfs.admin.repair import doubts
 from sheepfs.core.timeline import Verdict
 from sheepfs.recovery import admission, procedure
 

@@ -6,8 +6,8 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume.volume import Volume
 from sim.world import World
 

@@ -15,10 +15,10 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat, map_log
 from sheepfs.net import router
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume import vdimap
 from sim import class_moves, hangs, lanes, neighbour, segment_stores, splits, stat_checks
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient

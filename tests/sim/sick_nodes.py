@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import completion
 from sim.machine import HOST
 from sim.stories import MIB, change, cut_off, tell, write
 from sim.world import CLUSTER, POLL_S

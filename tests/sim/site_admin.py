@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from sheepctl.commands import host_locks
-from sheepfs.api.client import open_client
+from sheepfs.admin.base.client import open_client
 from sheepfs.net.transport import TCP
 from sim.enumeration.admin import Admin, _parsed
 from sim.hosts import Host, Program, Site

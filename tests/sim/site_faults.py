@@ -11,7 +11,7 @@ from random import Random
 
 import trio
 
-from sheepfs.api.losses import assess_loss
+from sheepfs.admin.repair.losses import assess_loss
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord

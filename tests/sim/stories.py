@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST

@@ -8,15 +8,15 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.map_merge import lost_entries
-from sheepfs.api.analysis.quarantine import list_quarantine, release
-from sheepfs.api.damage import list_damage
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.admin.repair.damage import list_damage
+from sheepfs.admin.repair.map_merge import lost_entries
+from sheepfs.admin.repair.quarantine import list_quarantine, release
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import data_object, index_of, is_map_object, make_layer
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.names import LOSS
 from sheepfs.core.records import QuarantineRecord
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.directories import copy_of, roll_back
 from sim.outages import LATER, NEW, OLD, ZEROS, configure, end, sheepctl, start
 from sim.stories import MIB, change, tell

@@ -10,11 +10,17 @@ from api import scheduling
 
 from e2e.soak import slow
 from sheepctl.commands import metadata
-from sheepctl.setup import adoption_report, restored_host
-from sheepfs.api.adoption import Adoption, FoundDisk, _Adopter, adopt, keep_contents, swap_contents
-from sheepfs.api.analysis.map_survey import MapSurvey
-from sheepfs.api.client import Client
-from sheepfs.api.health import check_consistency
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.health.health import check_consistency
+from sheepfs.admin.repair.adoption import (
+    Adoption,
+    FoundDisk,
+    _Adopter,
+    adopt,
+    keep_contents,
+    swap_contents,
+)
+from sheepfs.admin.repair.map_survey import MapSurvey
 from sheepfs.cluster.abandoned import abandoned
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.errors import (
@@ -25,6 +31,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.recovery.hold import awaits_adoption, release, require_adoption
+from sheephost.restore import adoption_report, restored_host
 from sim.packed_cluster import DISK, noise, told
 from sim.test_restored_metadata import etcd, exported, files, mounted, restore
 

@@ -6,8 +6,8 @@ from released.storaged.peering.peering_notes import encode_note
 
 from e2e.soak import slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.damage import accept_outdated, list_damage
+from sheepfs.admin.repair.cluster_check import ClusterCheck
+from sheepfs.admin.repair.damage import accept_outdated, list_damage
 from sheepfs.core.errors import FencedError
 from sheepfs.core.geometry import is_map_object
 from sheepfs.core.records import QuarantineRecord

@@ -7,14 +7,15 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.api import health, snapshots, vdis
-from sheepfs.api.analysis import missing_copies
-from sheepfs.api.transfer.access import image_info
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.health import health
+from sheepfs.admin.repair import missing_copies
+from sheepfs.admin.transfer.access import image_info
 from sheepfs.cluster.holder_requests import RefusedByHolderError
 from sheepfs.cluster.move_room import MoveRoom
 from sheepfs.core.errors import NoSpaceError, TerminalError
 from sheepfs.core.restore import Restore
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime.feedback import SHOW_NOTE
 from sim.class_site import ON_HDD, ON_SSD, on_site, until
 from sim.kernel import SimMount
 from sim.open_files import DISK, commit, on_two_hosts, restart, written

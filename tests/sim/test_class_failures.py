@@ -6,8 +6,9 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api import classes, nodes, vdis
-from sheepfs.api.client import Client
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.nodes import classes, nodes
 from sheepfs.core.errors import SheepError
 from sim.stories import MIB, change, tell
 from sim.world import PORT, down

@@ -2,10 +2,10 @@
 
 import trio
 
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish, RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import read_bytes
 from sim.stories import MIB, change, tell
 from sim.world import POLL_S, PORT, down
 

@@ -8,7 +8,7 @@ from store import helpers as released
 from e2e.soak import always_or_in_soak, slow
 from fakes.drive import Drive
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.api.damage import accept_outdated
+from sheepfs.admin.repair.damage import accept_outdated
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, object_path, pool_of
 from sheepfs.core.kv import Delete, Transaction
 from sim.directories import copy_of, put_file

@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.birth import Birth
 from sheepfs.core.counters import COUNTERS
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, MAX_LAYER, MAX_SERIAL, OBJECT_SIZE, capacity_of
 from sheepfs.metadata.attach import Attachment
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume import generations
 from sheepfs.volume.capture import capture
 from sim.packed_cluster import BLOCKS, DISK, noise, told, with_packs

@@ -8,11 +8,11 @@ from backups.in_memory import MemoryStore
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
-from sheepfs.api.backups import restoring, sending
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.client import Client
-from sheepfs.api.damage import accept_outdated
+from sheepfs.admin.backup.targets import restoring, sending
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.repair.damage import accept_outdated
 from sim.directories import copy_of, put_file, remove_file
 from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, lose_logs, told
 from sim.outages import LATER, NEW, OLD, ZEROS, assert_waits, end, oldest, start

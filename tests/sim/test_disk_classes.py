@@ -6,13 +6,16 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api import classes, disk_classes, health, nodes, platform_volumes, snapshots, vdis
-from sheepfs.callbacks import completion
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.health import health
+from sheepfs.admin.nodes import classes, disk_classes, nodes
+from sheepfs.admin.platforms import platform_volumes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import ConflictError, NoSpaceError, SheepError, TerminalError, UsageError
 from sheepfs.core.features import DISK_CLASSES
 from sheepfs.core.pools import make_pool
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.runtime.callbacks import completion
 from sheepfs_csi.arguments import order_of
 from sim.class_moves import pools_named_by
 from sim.class_site import ON_HDD, ON_SSD, on_site

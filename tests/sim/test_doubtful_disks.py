@@ -13,9 +13,14 @@ from api import scheduling
 
 from e2e.soak import in_soak, slow
 from sheepctl.commands import metadata_restore
-from sheepctl.setup.adoption_report import describe_adoption
-from sheepfs.api import restored_metadata, snapshots, vdis
-from sheepfs.api.adoption import (
+from sheepfs.admin.backup.schedules import running
+from sheepfs.admin.backup.targets import sending, targets
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.repair import restored_metadata
+from sheepfs.admin.repair.adoption import (
     Adoption,
     _Adopter,
     adopt,
@@ -24,19 +29,15 @@ from sheepfs.api.adoption import (
     keep_contents,
     swap_contents,
 )
-from sheepfs.api.backups import sending, targets
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import Client
-from sheepfs.api.health import get_health
-from sheepfs.api.schedules import running
-from sheepfs.api.transfer import images
-from sheepfs.api.transfer.access import Access
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.admin.transfer import images
+from sheepfs.admin.transfer.access import Access
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, TerminalError, UnreachableError, UsageError
 from sheepfs.core.kv import Transaction
 from sheepfs.recovery import procedure
 from sheepfs.recovery.hold import release_if_settled, require_adoption, stop_waiting
+from sheepfs.runtime.callbacks import completion, read_bytes
+from sheephost.restore.adoption_report import describe_adoption
 from sim.packed_cluster import DISK, noise, told, with_packs
 from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of
 from sim.test_restored_metadata import etcd, exported, mounted, restore

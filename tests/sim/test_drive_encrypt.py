@@ -14,11 +14,12 @@ from fakes.faulty_disk import FaultyDisk
 from sheepctl.commands import drive_encrypt, host_restart
 from sheepctl.commands.drive_encrypt import Conversion
 from sheepctl.commands.host_restart import HostRestart
-from sheepctl.setup import restart_check, unfinished
-from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.drive_sealing import Encryption
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeRecord
+from sheephost.drives.drive_sealing import Encryption
+from sheephost.plan import unfinished
+from sheephost.plan.cluster_view import ClusterView
+from sheephost.system import restart_check
 from sim.machine import HOST
 from sim.truth.story import DATA, tell
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
-from sheepfs.journal import Journal, create_file
+from sheepfs.runtime.callbacks import completion, read_bytes
+from sheepfs.runtime.journal import Journal, create_file
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
 from sim.stories import MIB, assert_found, tell, write

@@ -10,9 +10,9 @@ import trio
 
 from e2e.soak import gate_cases
 from fakes.drive import Drive
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.geometry import data_object
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.stories import MIB, change, tell
 from sim.world import World
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from e2e.soak import SOAK, in_soak, slow
-from sheepfs.callbacks import read_bytes
 from sheepfs.net.map_feed import MapFeed
+from sheepfs.runtime.callbacks import read_bytes
 from sim.family import is_mixture
 from sim.operations import overlay
 from sim.planted import IN_FAMILIES
 from sim.running import simulate
 from sim.two_hosts import Two, tell_two
-from storaged import server
+from storaged.net import server
 
 
 @slow

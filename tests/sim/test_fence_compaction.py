@@ -7,9 +7,8 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api import losses
-from sheepfs.api.client import Client
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.repair import losses
 from sheepfs.cluster.connecting import join
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.clustermap import Node, NodeState
@@ -23,10 +22,11 @@ from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
 from sheepfs.recovery.hold import release
 from sheepfs.recovery.procedure import import_metadata
+from sheepfs.runtime.callbacks import read_bytes
 from sim.sick_nodes import until
 from sim.stories import MIB, change, tell, write
 from sim.world import CLUSTER, down
-from storaged import fence_compaction
+from storaged.space import fence_compaction
 from storaged.store import superblock
 
 pytestmark = slow

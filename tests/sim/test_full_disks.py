@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.stories import MIB, change, tell, write
 from sim.world import down
 from storaged.leader.relief import Relief

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.cluster.holder_requests import RefusedByHolderError
 from sheepfs.core.errors import OutcomeUnknownError, SheepError, UsageError
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
 from sim.stories import MIB, write

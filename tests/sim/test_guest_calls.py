@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
-from sheepfs.api.client import Client
-from sheepfs.api.snapshots import create as take_snapshot
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks.snapshots import create as take_snapshot
 from sheepfs.mount.protocol import FallocateMode
 from sim.kernel import BACKING
 from sim.open_files import BLOCK, DISK, commit, on_two_hosts, restart

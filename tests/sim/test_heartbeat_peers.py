@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import NodeState
@@ -19,12 +18,13 @@ from sheepfs.core.records import Purpose
 from sheepfs.core.wire import Op
 from sheepfs.metadata import claims
 from sheepfs.net import router
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.machine import HOST
 from sim.scenario import Size, run
 from sim.stories import MIB, cut_off, write
 from sim.world import CLUSTER, SimNode
 from storaged.leader import rooms
-from storaged.server import Server
+from storaged.net.server import Server
 
 pytestmark = slow
 OBJECTS = 8

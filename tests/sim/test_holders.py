@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, in_soak, slow
-from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.metadata import claims
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
 from sheepfs.volume.volume import Volume
 from sim.planted import planted
 from sim.stories import MIB

@@ -11,12 +11,12 @@ import trio
 from e2e.soak import always_or_in_soak, in_soak, slow
 from sheepctl.commands import host_restart
 from sheepctl.commands.host_restart import HostRestart
-from sheepctl.setup import restart_check, running_programs, trial_start
-from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.running_programs import Program
-from sheepfs.api.health import get_health
-from sheepfs.api.hosts import known_host, maintain
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.nodes.hosts import known_host, maintain
 from sheepfs.core.errors import TerminalError
+from sheephost.system import restart_check, running_programs, trial_start
+from sheephost.system.restart_turn import Turn
+from sheephost.system.running_programs import Program
 from sim.machine import HOST
 from sim.truth.story import DATA, tell
 

@@ -9,8 +9,8 @@ from released.storaged.peering.peering_notes import encode_note
 from e2e.soak import slow
 from fakes.drive import Drive
 from sheepctl.commands.cluster_upgrade import _check_settled
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.damage import accept_outdated
+from sheepfs.admin.repair.cluster_check import ClusterCheck
+from sheepfs.admin.repair.damage import accept_outdated
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.core.withheld import withheld_sum

@@ -8,12 +8,12 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
-from sheepctl.setup.proof import Proof
-from sheepfs.api import nodes
-from sheepfs.api.analysis import copy_proof
-from sheepfs.api.last_copies import LastCopies, UnverifiedError
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.repair import copy_proof
+from sheepfs.admin.repair.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.geometry import is_map_object
+from sheephost.plan.proof import Proof
 from sim.packed_cluster import noise, told
 from sim.test_shard_damage import Shards, packed_and_paused
 from sim.test_unused_pools import SCRATCH, create, delete, session_of
@@ -189,7 +189,7 @@ async def test_passing_errors_do_not_undo_a_long_search_for_missing_copies(world
         return await original(prover, record)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("sheepfs.api.last_copies.PATIENCE_S", 2)
+        patch.setattr("sheepfs.admin.repair.last_copies.PATIENCE_S", 2)
         patch.setattr(copy_proof.CopyProver, "_named", fail_every_other_time)
         await pair.verify()
     assert len(walks) == 2 * len(set(walks)) == 6

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from fakes.drive import Drive
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.power_cuts import SIZE, cut_power, is_flushed
 from sim.stories import MIB, assert_found, change, tell, write
 

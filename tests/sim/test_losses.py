@@ -13,23 +13,23 @@ from backups.in_memory import MemoryStore
 
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
-from sheepfs.api import nodes
-from sheepfs.api.analysis.health import assess
-from sheepfs.api.backups import restoring, sending
-from sheepfs.api.backups.index import SEGMENT_BYTES
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.client import Client
-from sheepfs.api.damage import list_damage
-from sheepfs.api.health import check_consistency
-from sheepfs.api.losses import accept_loss, assess_loss
-from sheepfs.api.transfer import backup
-from sheepfs.api.transfer.access import Access
-from sheepfs.callbacks import OperationError, read_bytes
+from sheepfs.admin.backup.targets import restoring, sending
+from sheepfs.admin.backup.targets.index import SEGMENT_BYTES
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.health.health import check_consistency
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.nodes.figures import assess
+from sheepfs.admin.repair.damage import list_damage
+from sheepfs.admin.repair.losses import accept_loss, assess_loss
+from sheepfs.admin.transfer import backup
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import ConflictError, CorruptError, ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, index_of, is_map_object
 from sheepfs.core.records import AcceptedLoss
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError, read_bytes
 from sim import world as worlds
 from sim.directories import remove_file
 from sim.packed_cluster import BLOCKS, DISK, GROUP, POOL, noise, told, with_packs, within

@@ -13,8 +13,8 @@ from sheepfs.cluster import rewriting
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.holding import Disk
-from sheepfs.hold_table import HoldTable
 from sheepfs.mount.lock_requests import LockRequests
+from sheepfs.runtime.hold_table import HoldTable
 from sheepfs.volume import flusher
 from sheepfs.volume.attached import Attached
 from sim.open_files import (

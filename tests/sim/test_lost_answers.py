@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 import trio
 
-from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster import layer_transactions
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import OutcomeUnknownError, UnreachableError
 from sheepfs.core.kv import Delete, Put, Transaction
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
 from sheepfs.volume.volume import Volume
 from sim.stories import MIB, change, tell
 from sim.world import World

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fakes.drive import Drive
-from sheepfs.callbacks import OperationError
+from sheepfs.runtime.callbacks import OperationError
 from sim.outages import NEW, OLD, ZEROS, content, end, oldest, start
 from sim.packed_cluster import noise, with_packs
 from sim.stories import MIB, change, tell

@@ -5,7 +5,7 @@ import trio
 
 from e2e.soak import slow
 from fakes.drive import Drive
-from sheepfs.api.damage import accept_outdated
+from sheepfs.admin.repair.damage import accept_outdated
 from sim.directories import remove_file
 from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, told
 from sim.outages import LATER, NEW, OLD, ZEROS, assert_waits, end, oldest, start

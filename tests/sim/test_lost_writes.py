@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
+from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume.volume import Volume
 from sim.power_cuts import SIZE, cut_power, is_flushed
 from sim.stories import MIB, assert_found, change, tell, write

@@ -16,8 +16,8 @@ from sheepfs.net.map_feed import MapFeed
 from sim.machine import HOST
 from sim.stories import MIB, change, tell
 from sim.world import PORT
-from storaged import map_serving
-from storaged.server import Server
+from storaged.net import map_serving
+from storaged.net.server import Server
 
 PUBLISH, PING_ANSWERED = Server.publish, MapFeed.ping_answered
 

@@ -10,8 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from e2e.soak import in_soak, slow
-from sheepfs.api import snapshots, vdis
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.admin.disks import snapshots, vdis
 from sheepfs.cluster import move_room
 from sheepfs.cluster.connecting import join
 from sheepfs.cluster.room_reports import SILENT_S, statuses_since
@@ -19,6 +18,7 @@ from sheepfs.core.errors import NoSpaceError, SheepError, UnreachableError
 from sheepfs.core.pools import make_pool
 from sheepfs.core.room import rebuild_headroom, room_of
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume import attached
 from sim.class_moves import pools_named_by
 from sim.class_site import OBJECT, ON_HDD, ON_SSD, on_site

@@ -10,7 +10,7 @@ from e2e.soak import gate_cases, slow
 from sheepfs.cluster.move_room import MoveRoom
 from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.core.geometry import OBJECT_SIZE, copies_of, index_of
-from sheepfs.scheduler import REQUEST_COST, Lane
+from sheepfs.runtime.scheduler import REQUEST_COST, Lane
 from sheepfs.volume import pool_copies
 from sheepfs.volume.pool_copies import PoolCopier
 from sim.moving_disk import LOCK_ENDS_S, OBJECTS, PIECES, Brake, Disk

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.scheduler import Lane
+from sheepfs.runtime.scheduler import Lane
 from sim.drive_queue import DEPTH
 from sim.kernel import SimMount
 from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_drives

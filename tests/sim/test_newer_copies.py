@@ -7,8 +7,8 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis import cluster_check
-from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.admin.repair import cluster_check
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import is_map_object
 from sim.directories import copy_of, roll_back

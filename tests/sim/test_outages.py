@@ -7,8 +7,8 @@ import trio
 
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.damage import list_damage
+from sheepfs.admin.repair.cluster_check import ClusterCheck
+from sheepfs.admin.repair.damage import list_damage
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sim.directories import copy_of, remove_file
 from sim.outages import (

@@ -13,7 +13,7 @@ from sim.outages import end, start
 from sim.sick_nodes import pick, until, with_vm
 from sim.stories import cut_off, tell
 from storaged.leader.decider import Decider
-from storaged.server import Server
+from storaged.net.server import Server
 
 pytestmark = slow
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.runtime.callbacks import read_bytes
 from sim.directories import remove_file
 from sim.packed_cluster import BLOCKS, DISK, noise, told
 from sim.world import down

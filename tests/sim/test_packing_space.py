@@ -9,7 +9,7 @@ import trio
 
 from e2e.soak import slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE

@@ -10,12 +10,12 @@ import trio
 
 from e2e.soak import slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.callbacks import OperationError, read_bytes
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError, read_bytes
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, noise, told, within
 from sim.promises import QUIET

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from e2e.soak import always_or_at_full_length, gate_cases, in_soak, slow
-from sheepfs.api.checks.verdict import assess
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.core import heartbeat
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UnreachableError

@@ -11,14 +11,14 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.client import Client
-from sheepfs.api.losses import accept_loss, assess_loss
-from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.repair.cluster_check import ClusterCheck
+from sheepfs.admin.repair.losses import accept_loss, assess_loss
 from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
 from sheepfs.volume import flusher
 from sim.directories import copy_of, lose_content, roll_back
 from sim.outages import (

@@ -11,16 +11,16 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, in_soak, slow
-from sheepfs.api.transfer.access import Access
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.clustermap import NodeState
 from sheepfs.net import epoch_checks, fencing
 from sheepfs.net.map_feed import MapFeed
 from sheepfs.net.router import Router
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from sheepfs.volume.reading import MapReader
 from sim.open_files import BLOCK, DISK, close, commit, fails, on_two_hosts, written
 from sim.stories import MIB, assert_found, cut_off
-from storaged.server import Server
+from storaged.net.server import Server
 
 pytestmark = slow
 

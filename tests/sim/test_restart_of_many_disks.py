@@ -5,7 +5,7 @@ import trio
 
 from e2e.soak import slow
 from sheepfs.metadata import merged_calls
-from sheepfs.tasks import gather
+from sheepfs.runtime.tasks import gather
 from sheepfs.volume.measuring import UsedSpace
 from sim.open_files import BLOCK, close, commit, on_two_hosts, restart, written
 from sim.stories import MIB

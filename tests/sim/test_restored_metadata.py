@@ -7,8 +7,8 @@ import trio
 
 from e2e.soak import slow
 from fakes.drive import Drive
+from sheepfs.admin.health.health import check_consistency
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
-from sheepfs.api.health import check_consistency
 from sheepfs.cluster.connecting import join
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import TerminalError, UnreachableError

@@ -7,15 +7,15 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.api.adoption import adopt, swap_contents
-from sheepfs.api.analysis.map_survey import MapSurvey
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.transfer.images import held
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.repair.adoption import adopt, swap_contents
+from sheepfs.admin.repair.map_survey import MapSurvey
+from sheepfs.admin.transfer.access import Access
+from sheepfs.admin.transfer.images import held
 from sheepfs.cluster import restored_maps
 from sheepfs.core.errors import CorruptError, HeldElsewhereError, SheepError, TerminalError
 from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata.claims import Claims
+from sheepfs.runtime.callbacks import read_bytes
 from sim.packed_cluster import DISK, noise, told
 from sim.stories import change
 from sim.test_adoption import assert_all_stays, id_of, release_with_yes

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepctl.setup.restored_host import adopt_when_served
-from sheepfs.api import nodes
+from sheepfs.admin.nodes import nodes
 from sheepfs.core.errors import TerminalError
 from sheepfs.recovery.hold import require_adoption, update_addresses
+from sheephost.restore.restored_host import adopt_when_served
 from sim.packed_cluster import noise, told
 from sim.test_adoption import assert_all_stays, release_with_yes
 from sim.test_restored_metadata import etcd, exported, mounted, restore

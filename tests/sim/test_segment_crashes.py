@@ -9,9 +9,9 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim import test_lost_writes
 from sim.outages import (
     LATER,

@@ -7,13 +7,14 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
-from sheepfs.api import cold_pools, nodes
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.analysis.shard_check import check_shards
-from sheepfs.api.health import get_recovery
-from sheepfs.callbacks import OperationError, read_bytes
+from sheepfs.admin.cold import pools
+from sheepfs.admin.cold.shard_check import check_shards
+from sheepfs.admin.health.health import get_recovery
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.runtime.callbacks import OperationError, read_bytes
 from sim.directories import remove_file
 from sim.outages import sheepctl
 from sim.packed_cluster import BLOCKS, DISK, told, with_packs, within
@@ -240,7 +241,7 @@ async def test_a_shard_that_vanishes_is_missed_by_every_report(world, cold):
     assert not (await nodes.look_without(session, [lacking])).stopped
     await until_health(cold, lambda said: f"node {lacking} lacks 1 shards" in said)
     assert (await get_recovery(session)).whole.objects_left == 1
-    assert (await cold_pools.get_status(session, with_sizes=False)).pools[0].survives.nodes == 0
+    assert (await pools.get_status(session, with_sizes=False)).pools[0].survives.nodes == 0
     assert not (await ClusterCheck(cold.mount).run()).clean
     assert f"shard 2 on node {lacking} is missing" in await checked(cold)
     await shards.until_whole()
@@ -274,7 +275,7 @@ async def test_a_check_waits_a_while_for_a_node_that_counts_its_shards(world, co
                 pass
             await world.wait_whole()
             with pytest.MonkeyPatch.context() as patched:
-                patched.setattr("sheepfs.api.analysis.cluster_check.COUNTING_S", 5)
+                patched.setattr("sheepfs.admin.repair.cluster_check.COUNTING_S", 5)
                 assert "still counting" in (await ClusterCheck(cold.mount).run()).shards[0]
             nursery.start_soon(check)
             await trio.sleep(10)

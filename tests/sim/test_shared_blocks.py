@@ -13,12 +13,12 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.callbacks import completion
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import split_name
 from sheepfs.core.records import QuarantineRecord
+from sheepfs.runtime.callbacks import completion
 from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.stored_blocks import data_blocks

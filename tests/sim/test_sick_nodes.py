@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from e2e.soak import always_or_in_soak, gate_cases, in_soak, slow
-from sheepfs.callbacks import read_bytes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.outliers import SILENT_S
 from sheepfs.core.records import Patience
@@ -18,6 +17,7 @@ from sheepfs.core.wire import Op
 from sheepfs.net.link import connect_node
 from sheepfs.net.observer import SUSPECTED_S, Observer
 from sheepfs.net.sampling import Sample
+from sheepfs.runtime.callbacks import read_bytes
 from sim.health import health_of
 from sim.machine import HOST
 from sim.promises import PROMISES
@@ -25,8 +25,8 @@ from sim.sick_nodes import FAULTS, OBJECTS, change_setting, heal, links_of, pick
 from sim.stories import MIB, change, cut_off, tell
 from sim.world import SimNode, down
 from storaged.leader.ejection import PROBATION_S
+from storaged.net.server import Server
 from storaged.replica.diskwork import DiskWork
-from storaged.server import Server
 
 pytestmark = slow
 

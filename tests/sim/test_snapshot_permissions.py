@@ -9,13 +9,13 @@ import pyfuse3
 import pytest
 
 from e2e.soak import slow
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.admin.transfer.access import Access
+from sheepfs.admin.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import UnreachableError
-from sheepfs.journal import Journal
 from sheepfs.metadata import snapshot_records
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.namespace import Directory
+from sheepfs.runtime.journal import Journal
 from sim.stories import tell
 
 pytestmark = slow

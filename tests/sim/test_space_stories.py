@@ -12,10 +12,10 @@ from e2e.soak import slow
 from fakes.drive import Drive
 from fakes.faulty_disk import UNFILLED
 from fakes.small_store import SMALL_STORE
-from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord
+from sheepfs.runtime.callbacks import OperationError, completion
 from sheepfs.volume.volume import Volume
 from sim.promises import QUIET
 from sim.stories import MIB, assert_found, change, is_joining, tell, write

@@ -8,17 +8,17 @@ import trio
 
 from e2e.soak import in_soak, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.analysis.damage_search import find_suspects
-from sheepfs.api.client import Client
-from sheepfs.api.losses import accept_loss, assess_loss
-from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.repair.cluster_check import ClusterCheck
+from sheepfs.admin.repair.damage_search import find_suspects
+from sheepfs.admin.repair.losses import accept_loss, assess_loss
 from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.records import NodeWish
 from sheepfs.core.splitting import stripe_of
 from sheepfs.recovery.hold import release
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
+from sheepfs.runtime.tasks import plain_errors
 from sim.directories import remove_file
 from sim.outages import LATER, NEW, assert_well, content, end, health, prepare, start, unpolled
 from sim.packed_cluster import BLOCKS, POOL, noise, told

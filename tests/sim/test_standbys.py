@@ -10,10 +10,9 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
-from sheepfs.api.analysis.cluster_check import ClusterCheck
-from sheepfs.api.analysis.loss_assessment import waiting_groups
-from sheepfs.api.analysis.readiness import readiness
-from sheepfs.callbacks import completion, read_bytes
+from sheepfs.admin.nodes.loss_assessment import waiting_groups
+from sheepfs.admin.nodes.readiness import readiness
+from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.errors import FencedError, LostWritesError, SheepError
 from sheepfs.core.features import CLAIMS, FEATURES
 from sheepfs.core.geometry import data_object
@@ -23,6 +22,7 @@ from sheepfs.core.wire import Op
 from sheepfs.net import greeting
 from sheepfs.net.fencing import fence_everywhere, is_token_accepted
 from sheepfs.net.link import Link
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.directories import copy_of
 from sim.outages import (
     LATER,

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, in_soak, slow
-from sheepfs.api.disks import all_vdis
-from sheepfs.callbacks import completion
+from sheepfs.admin.disks.steps import all_vdis
 from sheepfs.cluster.activity_reporter import REPORT_EVERY_S
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.runtime.callbacks import completion
 from sim.kernel import SimMount
 from sim.stat_checks import OPERATIONS, Inspector
 from sim.stories import MIB, change, cut_off, tell, write

@@ -11,8 +11,7 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
-from sheepfs.api.analysis.loss_assessment import waiting_groups
-from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.admin.nodes.loss_assessment import waiting_groups
 from sheepfs.cluster import range_copy
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
@@ -20,6 +19,7 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.records import LeaderRecord
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
 from sheepfs.volume.volume import Volume
 from sim.health import health_of
 from sim.machine import HOST

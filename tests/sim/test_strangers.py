@@ -26,7 +26,7 @@ from sheepfs.net.map_feed import MapFeed
 from sim.machine import HOST
 from sim.stories import MIB, change, tell
 from sim.world import CLUSTER, PORT, World
-from storaged.server import Server
+from storaged.net.server import Server
 
 HIGHEST_TOKEN = (1 << 64) - 1
 BITS = {

@@ -7,10 +7,11 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api import cold_deletion, cold_pools, nodes
-from sheepfs.api.analysis.health import assess
-from sheepfs.api.cold_deletion import delete_pool
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.cold import deletion, pools
+from sheepfs.admin.cold.deletion import delete_pool
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.nodes.figures import assess
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.metadata.layer_records import LayerRecords
@@ -177,10 +178,10 @@ async def test_a_cold_pool_is_deleted_only_once_it_is_unused(world, cold):
         await delete_pool(session, NAME)
     cold.set_packing()
     await cold.unpack()
-    await cold_pools.set_default(session, NAME)
+    await pools.set_default(session, NAME)
     with pytest.raises(TerminalError, match="is the default"):
         await delete_pool(session, NAME)
-    await cold_pools.set_default(session, None)
+    await pools.set_default(session, None)
     await delete_pool(session, NAME)
     await trio.sleep(10)
     assert (world.map().cold, await reasons(session)) == ({}, ())
@@ -205,9 +206,7 @@ async def test_a_cold_pool_waits_for_the_trash_and_for_the_removal_of_packs(worl
 async def test_the_name_of_a_deleted_pool_is_free_and_its_id_is_not(world, cold):
     session = await session_of(cold)
     for number in (POOL + 1, POOL + 2):
-        assert (
-            await cold_pools.create_pool(session, "a", device_class="ssd", yes=True)
-        ).id == number
+        assert (await pools.create_pool(session, "a", device_class="ssd", yes=True)).id == number
         await delete_pool(session, "a")
     assert not world.map().class_rules
 
@@ -215,14 +214,14 @@ async def test_the_name_of_a_deleted_pool_is_free_and_its_id_is_not(world, cold)
 @pytest.mark.parametrize(("step", "is_deleted"), [("_close", False), ("_remove", True)])
 def test_a_pack_that_is_under_way_is_never_lost_with_its_pool(step, is_deleted, monkeypatch):
     async def story(world, cold):
-        session, real = await session_of(cold), getattr(cold_deletion, step)
+        session, real = await session_of(cold), getattr(deletion, step)
 
         async def late(*arguments):
             stop.lifted.set()
             await trio.sleep(2)
             return await real(*arguments)
 
-        monkeypatch.setattr(cold_deletion, step, late)
+        monkeypatch.setattr(deletion, step, late)
         with cold.stopping(ShardClient, "_put", cold.members[0]) as stop:
             await cold.set_policy()
             await cold.until_reached(stop)
@@ -243,11 +242,11 @@ def test_a_pack_that_is_under_way_is_never_lost_with_its_pool(step, is_deleted, 
 @told()
 async def test_an_interrupted_deletion_is_shown_and_can_be_repeated(world, cold):
     session = await session_of(cold)
-    record = (await cold_pools.pool_records(session))[POOL]
+    record = (await pools.pool_records(session))[POOL]
     cold.set(world.keys.cold_pool(POOL), replace(record, closed=1))
-    assert "being deleted" in (await cold_pools.get_status(session)).pools[0].problem
+    assert "being deleted" in (await pools.get_status(session)).pools[0].problem
     with pytest.raises(UsageError, match="being deleted"):
-        await cold_pools.set_default(session, NAME)
+        await pools.set_default(session, NAME)
     await delete_pool(session, NAME)
     assert world.map().deleted_cold == {POOL}
 

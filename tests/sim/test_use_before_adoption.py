@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from sheepfs.api.adoption import adopt, keep_contents, swap_contents
-from sheepfs.api.transfer.access import Access
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.repair.adoption import adopt, keep_contents, swap_contents
+from sheepfs.admin.transfer.access import Access
 from sheepfs.cluster import restored_maps
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import HolderRecord
+from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume import stored_reads
 from sim.packed_cluster import DISK, noise, told
 from sim.stories import change

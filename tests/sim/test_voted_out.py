@@ -12,11 +12,11 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.net.map_feed import MapFeed
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sim.sick_nodes import change_setting
 from sim.stories import (
     LONGEST_WAIT_S,
@@ -29,7 +29,7 @@ from sim.stories import (
     write,
 )
 from sim.world import SimNode, World, down
-from storaged import server
+from storaged.net import server
 
 pytestmark = slow
 

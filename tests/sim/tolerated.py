@@ -15,7 +15,7 @@ from random import Random
 
 import trio
 
-from sheepfs.api.damage import accept_outdated
+from sheepfs.admin.repair.damage import accept_outdated
 from sheepfs.cluster.connecting import join
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord

@@ -8,10 +8,10 @@ from functools import partial
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.callbacks import completion
+from sheepfs.runtime.tasks import plain_errors
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
 from sim.stories import MIB, tell

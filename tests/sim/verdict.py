@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import trio
 
-from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
 from sheepfs.cluster.space_used import stored_entries
@@ -12,6 +11,7 @@ from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.geometry import data_object, map_object
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume.frozen import FrozenVolume
 from sheepfs.volume.volume import Volume
 from sim.clients import Shelf

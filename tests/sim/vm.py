@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
-from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.connecting import join
+from sheepfs.runtime.callbacks import read_bytes
 from sim.clients import Shelf, SimClient
 from sim.kernel import File, SimMount
 from sim.machine import HOST

@@ -28,7 +28,6 @@ from fakes.changing_maps import map_in
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
 from fakes.stores import open_store
-from sheepfs import turns
 from sheepfs.cluster import attachments
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
@@ -41,16 +40,18 @@ from sheepfs.mount import file_requests
 from sheepfs.net import connection, link, router
 from sheepfs.net.map_feed import MapFeed
 from sheepfs.replication import sending
+from sheepfs.runtime import turns
 from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
 from sim.directories import copy_of
 from sim.drive_queue import DriveQueue
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
-from storaged import client as daemon_client
-from storaged import server, wiring
+from storaged import wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.leader import planner
 from storaged.membership import membership
+from storaged.net import client as daemon_client
+from storaged.net import server
 from storaged.recovery import recovery
 from storaged.replica import batched_reads, comparison, diskwork
 from storaged.scrub import agreement, selfcheck

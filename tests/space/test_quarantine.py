@@ -18,7 +18,7 @@ from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LayerRecord, QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
 from storaged.cold.shard_server import ShardServer
-from storaged.settings import Setting
+from storaged.membership.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.leftovers import Leftovers
 from storaged.space.live import Family, Indexes, References

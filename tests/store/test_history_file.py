@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from fakes.faulty_disk import FaultyDisk
-from sheepctl.setup.node_files import own_entries
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.tallies import DISK, MAX_REPORT_BYTES, MINUTES, RINGS, Heading, Report, Tally
+from sheephost.devices.node_files import own_entries
 from storaged.store.disk import FileDisk
 from storaged.store.history_file import NAME, SIZE_BYTES, SLOT_BYTES, read_steps, store
 

@@ -14,7 +14,7 @@ from legacy.serving import started
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
-from storaged.headroom import headroom
+from storaged.monitoring.headroom import headroom
 from storaged.store.disk import FileDisk
 from store import packs
 

@@ -6,7 +6,7 @@ import pytest
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.sheepctl_bench import Bench
-from sheepfs.api import session as cluster_session
+from sheepfs.admin.base import session as cluster_session
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from fakes.aws_client import AwsClient
-from sheepfs.api.ebs.pending_snapshots import BLOCK
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK
 from tools.ebs_shop import Shop
 
 

@@ -14,8 +14,8 @@ from ebs.api import Api
 from ebs.resources import Service
 from fakes.aws_client import KEY, SECRET, AwsClient
 from fakes.memory_host import MemoryHost
-from sheepfs.api.ebs.access_keys import create_key
-from sheepfs.api.ebs.records import EbsSettings
+from sheepfs.admin.platforms.ebs.access_keys import create_key
+from sheepfs.admin.platforms.ebs.records import EbsSettings
 from sim.two_hosts import Two, tell_two
 
 READER = "AKIAREADREADREAD"

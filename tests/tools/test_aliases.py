@@ -62,13 +62,13 @@ def test_an_old_path_is_the_new_module_itself():
     import sheepctl.analysis.tree
     from sheepctl.analysis import health
 
-    assert sheepctl.analysis.tree is importlib.import_module("sheepfs.api.analysis.ancestry")
-    assert health.__name__ == health.__spec__.name == "sheepfs.api.analysis.health"
+    assert sheepctl.analysis.tree is importlib.import_module("sheepfs.admin.disks.ancestry")
+    assert health.__name__ == health.__spec__.name == "sheepfs.admin.nodes.figures"
 
 
 @pytest.mark.parametrize("old", ["api.guest_agent", "api.schedules.guests"])
 def test_what_talks_to_guests_keeps_its_paths(old):
-    new = f"sheepfs.api.hypervisor.{old.rpartition('.')[2]}"
+    new = f"sheepfs.admin.hypervisor.{old.rpartition('.')[2]}"
     assert importlib.import_module(f"sheepfs.{old}") is importlib.import_module(new)
 
 

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from sheepfs.api.transfer import backup_stream
-from sheepfs.api.transfer.backup_stream import (
+from sheepfs.admin.transfer import backup_stream
+from sheepfs.admin.transfer.backup_stream import (
     MAX_DATA,
     AlteredError,
     BackupError,
@@ -27,7 +27,7 @@ from sheepfs.api.transfer.backup_stream import (
     Zeros,
     pack,
 )
-from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.admin.transfer.disk_settings import DiskSettings
 
 HEADER = BackupHeader("c0ffee", "vm1.raw", 2, "daily", 7, 1 << 40, 3, 1e9, "old", 5)
 

@@ -10,18 +10,13 @@ from metadata.secret_site import KEYS
 
 from e2e.soak import gate_cases, slow
 from fakes.health_facts import facts
-from sheepctl.setup import (
-    config_files,
-    crypttab,
-    drive_keys,
-    drive_sealing,
-    encrypted_drives,
-    luks,
-)
-from sheepfs.api import health
-from sheepfs.api.checks.encryption import check_boot
+from sheepfs.admin.health import health
+from sheepfs.admin.health.checks.encryption import check_boot
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeRecord
+from sheephost.devices import crypttab, drive_keys, encrypted_drives, luks
+from sheephost.drives import drive_sealing
+from sheephost.machine import config_files
 from tools.test_drive_keys import DRIVE_KEY, UUID, drive, site  # noqa: F401
 
 pytestmark = slow

@@ -8,7 +8,7 @@ import pytest
 
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.analysis.history import pace
+from sheepfs.admin.health.history.charts import pace
 from sheepfs.core.curves import DAY, HOUR, MONTH, WEEK, CurvePoint, Curves, Span, due
 
 GIB = 1 << 30

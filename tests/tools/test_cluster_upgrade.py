@@ -12,7 +12,7 @@ from fakes.waiting import DEADLINE_S
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
-from sheepfs.api.session import Answers
+from sheepfs.admin.base.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UsageError
 

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from sheepctl.setup import config_files, crypttab, host_etcd, host_plan
-from sheepctl.setup.config_files import with_settings, without_settings
 from sheepfs.core.errors import TerminalError
-from sheepfs.host_settings import read_file
+from sheepfs.runtime.host_settings import read_file
+from sheephost.devices import crypttab
+from sheephost.machine import config_files
+from sheephost.machine.config_files import with_settings, without_settings
+from sheephost.system import host_etcd, host_plan
 
 THEIRS = {
     "latin1": b"# Ger\xe4te\n",

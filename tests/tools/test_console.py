@@ -18,9 +18,9 @@ from console.__main__ import main
 from console.logins import FREE_GUESSES, LONGEST_PAUSE_S, Logins, RefusedError
 from fakes.memory_console import MAP, PASSWORD, MemoryConsole, memory_console, status
 from fakes.snapshot_taker import KEYS, put, take_snapshot
-from sheepfs.api import console_users as users
-from sheepfs.api.console_users import delete_user
-from sheepfs.api.disks import create_vdi
+from sheepfs.admin.disks.steps import create_vdi
+from sheepfs.admin.platforms import console_users as users
+from sheepfs.admin.platforms.console_users import delete_user
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.records import EventRecord, NodeWish
 from sheepfs.metadata.curve_points import CurvePoints

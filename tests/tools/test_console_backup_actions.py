@@ -11,11 +11,11 @@ from console import jobs, pages
 from e2e.soak import slow
 from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
-from sheepfs.api import console_users
-from sheepfs.api.backups import directory, targets
-from sheepfs.api.schedules import manage, manual, members, status
+from sheepfs.admin.backup.schedules import manage, manual, members, status
+from sheepfs.admin.backup.targets import directory, targets
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.errors import TerminalError
-from sheepfs.feedback import progress
+from sheepfs.runtime.feedback import progress
 
 BACK_UP = {"what": "backup", "target": "nas"}
 NIGHTLY = {"name": "nightly", "disks": "vm1, my vms/,", "target": "nas", "at": "2:00", "daily": "7"}

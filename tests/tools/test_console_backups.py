@@ -10,15 +10,20 @@ import trio
 from fakes.memory_console import memory_console
 from fakes.snapshot_taker import KEYS, put
 from fakes.waiting import wait_until
-from sheepfs.api import console_users
-from sheepfs.api.alerts import status
-from sheepfs.api.alerts.ledger import Alert, Ledger
-from sheepfs.api.alerts.receivers import ReceiverRecord
-from sheepfs.api.backups import restoring, targets
-from sheepfs.api.backups.history import LastBackup
-from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
-from sheepfs.api.text import moment
-from sheepfs.feedback import progress
+from sheepfs.admin.backup.schedules.records import (
+    HostRecord,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
+from sheepfs.admin.backup.targets import restoring, targets
+from sheepfs.admin.backup.targets.history import LastBackup
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.health.alerts import status
+from sheepfs.admin.health.alerts.ledger import Alert, Ledger
+from sheepfs.admin.health.alerts.receivers import ReceiverRecord
+from sheepfs.admin.platforms import console_users
+from sheepfs.runtime.feedback import progress
 
 SECRET = "hunter2"
 TAKEN, FAILED = 1.7e9, 1.8e9

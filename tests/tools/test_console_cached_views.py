@@ -12,14 +12,14 @@ import trio
 from console.cached_views import WANTED_S
 from fakes.memory_console import ToldSession, memory_console
 from fakes.waiting import wait_until
-from sheepfs.api import console_users as users
-from sheepfs.api.link_pool import OpenLinks
-from sheepfs.api.session import ask_node
+from sheepfs.admin.base.link_pool import OpenLinks
+from sheepfs.admin.base.session import ask_node
+from sheepfs.admin.platforms import console_users as users
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import Op
 from sheepfs.net.transport import TCP
-from storaged.map_serving import answer_map_request
-from storaged.server import Server
+from storaged.net.map_serving import answer_map_request
+from storaged.net.server import Server
 
 CLUSTER = "c" * 32
 

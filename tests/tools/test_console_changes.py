@@ -15,13 +15,13 @@ from console.outlook import Disks
 from console.pages import Relative, family
 from fakes.memory_console import no_cluster
 from fakes.sheepctl_bench import Bench
-from sheepfs.api import console_users as users
-from sheepfs.api.disks import all_vdis
-from sheepfs.api.session import Session
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.disks.steps import all_vdis
+from sheepfs.admin.platforms import console_users as users
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, UsageError
 from sheepfs.metadata.etcd import Etcd
+from sheepfs.runtime.callbacks import read_bytes
 from sim.two_hosts import Two, tell_two
 
 MIB = 1 << 20

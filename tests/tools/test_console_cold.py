@@ -6,8 +6,9 @@ import pytest
 
 from fakes.memory_console import MAP, memory_console
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import cold_pools, cold_space, console_users
-from sheepfs.api.records import ColdSpace, Protection
+from sheepfs.admin.base.records import ColdSpace, Protection
+from sheepfs.admin.cold import pools, space
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord
 from sheepfs.core.stripes import Code, ColdPool, Slot, Stripe
 
@@ -24,8 +25,8 @@ async def console(monkeypatch):
         return {}
 
     monkeypatch.setattr(console_users, "_COST", 2)
-    monkeypatch.setattr(cold_space, "measure", measure)
-    monkeypatch.setattr(cold_pools, "ask_running", nobody)
+    monkeypatch.setattr(space, "measure", measure)
+    monkeypatch.setattr(pools, "ask_running", nobody)
     async with memory_console() as found:
         await found.catalog.vdis.create("vm1.raw", 8 * GIB, 3)
         yield found

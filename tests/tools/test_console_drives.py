@@ -11,9 +11,9 @@ from console import disk_history
 from e2e.soak import slow
 from fakes.memory_console import MAP, memory_console
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import console_users
-from sheepfs.api.drives import list_drives
-from sheepfs.api.traffic import Load, Rate, TrafficMonitor, TrafficRates, VdiLoad
+from sheepfs.admin.health.history.traffic import Load, Rate, TrafficMonitor, TrafficRates, VdiLoad
+from sheepfs.admin.nodes.drives import list_drives
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import NodeRecord, NodeWish

@@ -7,10 +7,16 @@ import pytest
 from e2e.soak import slow
 from fakes.memory_console import memory_console
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import console_users, mutes
-from sheepfs.api.backups.history import LastBackup
-from sheepfs.api.backups.targets import TargetRecord
-from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.admin.backup.schedules.records import (
+    HostRecord,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
+from sheepfs.admin.backup.targets.history import LastBackup
+from sheepfs.admin.backup.targets.targets import TargetRecord
+from sheepfs.admin.health import mutes
+from sheepfs.admin.platforms import console_users
 
 pytestmark = slow
 MUTE = {"what": "mute", "code": "node-down", "subject": "3", "length": "1d"}

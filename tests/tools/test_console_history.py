@@ -8,10 +8,10 @@ import trio
 from console import charts, history_views, outlook
 from e2e.soak import slow
 from fakes.memory_console import memory_console
-from sheepfs.api import console_users
-from sheepfs.api.analysis.episodes import Cause, Episode
-from sheepfs.api.history import History
-from sheepfs.api.text import moment
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.health.history.episodes import Cause, Episode
+from sheepfs.admin.health.history.history import History
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.curves import HOUR, CurvePoint
 
 pytestmark = slow

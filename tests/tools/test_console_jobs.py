@@ -12,10 +12,10 @@ import trio.testing
 from console.changes import Done, Later
 from console.jobs import MOST, SHOWN_S
 from fakes.memory_console import KEYS, memory_console
-from sheepfs.api import console_users
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.errors import UsageError
-from sheepfs.feedback import note
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.runtime.feedback import note
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from e2e.soak import slow
 from fakes.memory_console import memory_console
-from sheepfs.api import console_users
+from sheepfs.admin.platforms import console_users
 
 GIB = 1 << 30
 

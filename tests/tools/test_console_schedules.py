@@ -10,10 +10,10 @@ import trio
 from e2e.soak import slow
 from fakes.memory_console import memory_console
 from fakes.waiting import wait_until
-from sheepfs.api import console_users
-from sheepfs.api.backups import targets
-from sheepfs.api.schedules import manage, running
-from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.admin.backup.targets import targets
+from sheepfs.admin.platforms import console_users
 
 pytestmark = slow
 PAGE = "/schedules/s"

@@ -13,8 +13,8 @@ import trio
 
 from fakes.memory_console import memory_console
 from fakes.snapshot_taker import take_snapshot
-from sheepfs.api import console_users
-from sheepfs.api.text import moment
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.snapshot_lock import SnapshotLock
 
 GIB = 1 << 30

@@ -19,7 +19,7 @@ from fakes.browser import Browser
 from fakes.memory_console import MemoryConsole, memory_console
 from fakes.one_node import Site, one_node
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.api import console_users as users
+from sheepfs.admin.platforms import console_users as users
 
 pytestmark = slow
 

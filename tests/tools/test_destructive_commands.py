@@ -25,28 +25,11 @@ from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands import cluster_recover, cluster_restore, drive_encrypt, join
-from sheepctl.setup import (
-    drive_content,
-    drive_conversion,
-    encrypted_drives,
-    etcd_alone,
-    etcd_states,
-    guard,
-    host_disks,
-    host_etcd,
-    host_plan,
-    new_drive,
-    node_files,
-)
-from sheepctl.setup.drive_sealing import Encryption
-from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.host_sources import HostSources
-from sheepctl.setup.proof import Proof
-from sheepctl.setup.restore_source import Source
-from sheepctl.setup.token import Token
-from sheepfs.api import losses, nodes, session
-from sheepfs.api.analysis.loss_assessment import Assessment
-from sheepfs.api.last_copies import LastCopies, UnverifiedError
+from sheepfs.admin.base import session
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.nodes.loss_assessment import Assessment
+from sheepfs.admin.repair import losses
+from sheepfs.admin.repair.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.core.metadata_export import Export
@@ -58,6 +41,17 @@ from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.work_records import WorkRecord
 from sheepfs.net.transport import TCP
+from sheephost.devices import encrypted_drives, node_files
+from sheephost.drives import drive_content, drive_conversion, host_disks, new_drive
+from sheephost.drives.drive_sealing import Encryption
+from sheephost.plan import guard
+from sheephost.plan.proof import Proof
+from sheephost.restore import etcd_alone, etcd_states
+from sheephost.restore.host_sources import HostSources
+from sheephost.restore.restore_source import Source
+from sheephost.system import host_etcd, host_plan
+from sheephost.system.host_etcd import HostEtcd
+from sheephost.system.token import Token
 from storaged.store import superblock
 
 FREE, YES, LOSS, NEVER = "", "--yes", "--yes --accept-loss", None
@@ -177,7 +171,7 @@ def reachable(function, found):
     """Add the functions that a function names, and those that sheepctl's among them name."""
     if inspect.isfunction(function) and function not in found:
         found.add(function)
-        if function.__module__.startswith("sheepctl."):
+        if function.__module__.startswith(("sheepctl.", "sheephost.")):
             function = inspect.unwrap(function)
             names = names_in(function.__code__)
             used = [function.__globals__.get(name) for name in names]
@@ -338,7 +332,8 @@ def move_host_into(root, monkeypatch):
         is_of_host = str(value).startswith(("/etc/", "/var/lib/", "/run/"))
         return type(value)(f"{root}{value}") if is_of_host else value
 
-    for module in [m for name, m in sys.modules.items() if name.startswith("sheepctl.")]:
+    ours = ("sheepctl.", "sheephost.")
+    for module in [m for name, m in sys.modules.items() if name.startswith(ours)]:
         for name, value in list(vars(module).items()):
             if name in stand_ins:
                 monkeypatch.setattr(module, name, stand_ins[name])
@@ -463,7 +458,7 @@ class TestOnOneHost:
             return {**said, 1: {**said[1], "unrepaired_blocks": 2}}
 
         monkeypatch.setattr(session.Session, "ask", ask)
-        monkeypatch.setattr("sheepctl.setup.proof.SETTLE_S", 0)
+        monkeypatch.setattr("sheephost.plan.proof.SETTLE_S", 0)
         site.set_map(down=(3,), groups=((1, 2, 4),))
         site.store_node("disk2", 5)
         site.sheepctl.put(KEYS.wish(5), NodeWish(5, removed=True).encode())

@@ -15,16 +15,18 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS, put
 from sheepctl.commands import drive_changes, host_remove, host_reset
-from sheepctl.setup import departure, host_disks, host_plan, steps
-from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.token import Token
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import DiskError, TerminalError, UsageError
 from sheepfs.core.records import HolderRecord, LockRecord, NodeRecord, NodeWish
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.storage_network import address_in, check_network
+from sheepfs.runtime.storage_network import address_in, check_network
+from sheephost.drives import host_disks
+from sheephost.plan import steps
+from sheephost.system import departure, host_plan
+from sheephost.system.host_etcd import HostEtcd
+from sheephost.system.token import Token
 from storaged import __main__ as daemon
 from storaged.store import superblock
 

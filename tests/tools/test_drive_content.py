@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from e2e.soak import slow
-from sheepctl.setup import devices, node_files
-from sheepctl.setup.drive_content import erase
+from sheephost.devices import devices, node_files
+from sheephost.drives.drive_content import erase
 
 MIB = 1 << 20
 STORED = sorted((Path(__file__).parents[1] / "offline").rglob("*.tar.xz"))

@@ -21,25 +21,8 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepctl.commands import drive_changes, drive_encrypt
-from sheepctl.setup import (
-    crypttab,
-    departure,
-    drive_content,
-    drive_keys,
-    encrypted_drives,
-    host_disks,
-    host_plan,
-    luks,
-    new_drive,
-    proof,
-    restart_check,
-    steps,
-)
-from sheepctl.setup.drive_sealing import Encryption
-from sheepctl.setup.restart_turn import Turn
-from sheepfs import mountinfo
-from sheepfs.api.last_copies import LastCopies, UnverifiedError
-from sheepfs.api.session import Address, Session, open_session
+from sheepfs.admin.base.session import Address, Session, open_session
+from sheepfs.admin.repair.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
@@ -49,6 +32,13 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.work_records import WorkRecord
+from sheepfs.runtime import mountinfo
+from sheephost.devices import crypttab, drive_keys, encrypted_drives, luks
+from sheephost.drives import drive_content, host_disks, new_drive
+from sheephost.drives.drive_sealing import Encryption
+from sheephost.plan import proof, steps
+from sheephost.system import departure, host_plan, restart_check
+from sheephost.system.restart_turn import Turn
 from storaged.store import superblock
 
 pytestmark = slow
@@ -328,7 +318,7 @@ def make_site(sheepctl, tmp_path, monkeypatch):
 
 
 class QuickFiles:
-    """`sheepfs.durable`, without waiting for the disk."""
+    """`sheepfs.runtime.durable`, without waiting for the disk."""
 
     replace = staticmethod(Path.replace)
     sync = make_directories = staticmethod(lambda _: None)

@@ -14,24 +14,17 @@ import pytest
 from metadata.secret_site import KEYS, make_site
 
 from fakes.health_facts import facts
-from sheepctl.setup import (
-    crypttab,
-    devices,
-    drive_keys,
-    drive_sealing,
-    encrypted_drives,
-    host_plan,
-    luks,
-    restore_proof,
-    sealing,
-)
-from sheepctl.setup.drive_keys import Keyring, LockedError
-from sheepfs.api import health
-from sheepfs.api.checks.encryption import check_encryption
-from sheepfs.api.settings import ENCRYPTION
+from sheepfs.admin.base.settings import ENCRYPTION
+from sheepfs.admin.health import health
+from sheepfs.admin.health.checks.encryption import check_encryption
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
 from sheepfs.identity.cluster_key import ClusterKey
+from sheephost.devices import crypttab, devices, drive_keys, encrypted_drives, luks
+from sheephost.devices.drive_keys import Keyring, LockedError
+from sheephost.drives import drive_sealing
+from sheephost.restore import restore_proof, sealing
+from sheephost.system import host_plan
 
 CLUSTER, UUID = "ab" * 16, "01234567-89ab-cdef-0123-456789abcdef"
 DRIVE_KEY = b"the key of one drive"

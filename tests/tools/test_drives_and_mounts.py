@@ -11,10 +11,10 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.alerts.ledger import Ledger
-from sheepfs.api.client import Client
-from sheepfs.api.services.alert_checks import find_conditions
-from sheepfs.api.session import Session
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.alerts.ledger import Ledger
+from sheepfs.admin.services.alert_checks import find_conditions
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.errors import DiskError
 from sheepfs.core.records import HolderRecord, LockRecord, NodeRecord, NodeWish, OpenerRecord

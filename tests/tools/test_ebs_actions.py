@@ -16,11 +16,11 @@ from ebs.actions import EC2, Action
 from ebs.resources import GIB
 from fakes.aws_client import KEY, AwsClient
 from fakes.memory_host import VM1
-from sheepfs.api.ebs.access_keys import delete_key
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.platforms.ebs.access_keys import delete_key
 from sheepfs.core.errors import OutcomeUnknownError, RetryableError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LockRecord, Purpose
+from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume.volume import Volume
 from tools.ebs_shop import READER, ZONE, Shop, in_shop
 

@@ -16,10 +16,10 @@ from e2e.soak import slow
 from ebs.other_region import OtherRegion, RegionRefusedError
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench
-from sheepfs.api.ebs import snapshot_pull
-from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
-from sheepfs.api.ebs.records import RegionRecord
-from sheepfs.api.ebs.regions import add_region
+from sheepfs.admin.platforms.ebs import snapshot_pull
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.admin.platforms.ebs.records import RegionRecord
+from sheepfs.admin.platforms.ebs.regions import add_region
 from sheepfs.core.errors import RetryableError
 from tools.ebs_direct import Direct, block
 from tools.ebs_shop import Shop, in_shop

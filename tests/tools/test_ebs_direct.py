@@ -21,13 +21,13 @@ from ebs.direct import Tokens
 from ebs.resources import GIB, Service
 from ebs.writer_turns import WriterTurns
 from fakes.aws_client import AwsClient, read, signed_by_path
-from sheepfs.api import vdis
-from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
-from sheepfs.api.ebs.records import EbsSettings
-from sheepfs.api.ebs.snapshot_cache import KNOWN_S
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.admin.platforms.ebs.records import EbsSettings
+from sheepfs.admin.platforms.ebs.snapshot_cache import KNOWN_S
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume.volume import Volume
 from tools.ebs_direct import Direct, block
 from tools.ebs_shop import READER, ZONE, Shop, in_shop

@@ -17,7 +17,7 @@ from ebs.qemu_machine import Drive, QemuMachine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
 from fakes.waiting import DEADLINE_S
-from sheepfs.api.hypervisor import qmp
+from sheepfs.admin.hypervisor import qmp
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.catalog import Catalog

@@ -11,7 +11,7 @@ from ebs.__main__ import main
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.ebs.settings import agree
+from sheepfs.admin.platforms.ebs.settings import agree
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.catalog import Catalog
 

@@ -7,16 +7,21 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.client import Client
-from sheepfs.api.ebs import provisioning
-from sheepfs.api.ebs.changed_blocks import Block, allocated_blocks, changed_blocks, read_block
-from sheepfs.api.ebs.client_tokens import ClientToken, reserve_id
-from sheepfs.api.ebs.pending_snapshots import BLOCK, PendingSnapshots
-from sheepfs.api.ebs.records import PendingFacts
-from sheepfs.api.ebs.snapshot_cache import Images
-from sheepfs.api.ebs.snapshot_upload import NotPendingError, SnapshotUploads
-from sheepfs.api.snapshots import get as get_snapshot
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.disks.snapshots import get as get_snapshot
+from sheepfs.admin.platforms.ebs import provisioning
+from sheepfs.admin.platforms.ebs.changed_blocks import (
+    Block,
+    allocated_blocks,
+    changed_blocks,
+    read_block,
+)
+from sheepfs.admin.platforms.ebs.client_tokens import ClientToken, reserve_id
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK, PendingSnapshots
+from sheepfs.admin.platforms.ebs.records import PendingFacts
+from sheepfs.admin.platforms.ebs.snapshot_cache import Images
+from sheepfs.admin.platforms.ebs.snapshot_upload import NotPendingError, SnapshotUploads
 from sheepfs.core.errors import ConflictError, UsageError
 from sim.two_hosts import Two, tell_two
 

@@ -10,13 +10,13 @@ from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser, parse
 from sheepctl.commands import cluster, cluster_setup
-from sheepctl.setup import enrollment, host_plan
-from sheepctl.setup.guard import Plan
-from sheepctl.setup.steps import Step
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeRecord
+from sheephost.plan.guard import Plan
+from sheephost.plan.steps import Step
+from sheephost.system import enrollment, host_plan
 
 HOST = "192.0.2.1"
 

@@ -5,8 +5,7 @@ import shutil
 import pytest
 
 from e2e.soak import slow
-from sheepctl.setup import etcd_alone, etcd_database, host_etcd
-from sheepfs.api.session import open_store
+from sheepfs.admin.base.session import open_store
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClusterConfig, FencingRecord
@@ -14,6 +13,8 @@ from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import Identity
 from sheepfs.identity.roles import Role
 from sheepfs.net.transport import TCP
+from sheephost.restore import etcd_alone, etcd_database
+from sheephost.system import host_etcd
 
 
 @pytest.fixture

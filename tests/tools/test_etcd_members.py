@@ -15,14 +15,14 @@ import pytest
 
 from sheepctl.commands import join as join_command
 from sheepctl.commands import metadata_members
-from sheepctl.setup import host_etcd
-from sheepctl.setup.drive_sealing import Encryption
-from sheepctl.setup.etcd_states import Members
-from sheepctl.setup.host_etcd import MARK, HostEtcd
-from sheepfs.api.analysis import hosts
+from sheepfs.admin.nodes import host_states
 from sheepfs.core.errors import TerminalError
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
+from sheephost.drives.drive_sealing import Encryption
+from sheephost.restore.etcd_states import Members
+from sheephost.system import host_etcd
+from sheephost.system.host_etcd import MARK, HostEtcd
 
 POSTINST = Path(__file__).parents[2] / "tools/packaging/debian/sheepfs.postinst"
 FOUNDING = "ETCD_INITIAL_CLUSTER=a=https://h1:2380\nETCD_INITIAL_CLUSTER_STATE=new\nETCD_NAME=a\n"
@@ -191,8 +191,8 @@ def test_a_recovery_needs_exactly_the_other_hosts_named():
 
 def test_a_member_that_differs_does_not_let_an_intact_one_stop():
     members = [EtcdMember(f"h{n}", (f"h{n}",), True, differs=n == 1) for n in (1, 2, 3)]
-    assert hosts.etcd_without(members, hosts.Host("h2", "h2"))
-    assert not hosts.etcd_without(members, hosts.Host("h1", "h1"))
+    assert host_states.etcd_without(members, host_states.Host("h2", "h2"))
+    assert not host_states.etcd_without(members, host_states.Host("h1", "h1"))
 
 
 async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monkeypatch):

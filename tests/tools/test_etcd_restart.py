@@ -12,13 +12,13 @@ import trio
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.snapshot_taker import KEYS
-from sheepctl.setup import etcd_restart
-from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.identity.credentials import Peer
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheephost.system import etcd_restart
+from sheephost.system.etcd_restart import EtcdRestart
 
 HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 

@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from fakes.guest_agent import Answer, FakeAgent, running
-from sheepfs.api.hypervisor import guest_agent
-from sheepfs.api.hypervisor.guest_agent import GuestAgentError, frozen
+from sheepfs.admin.hypervisor import guest_agent
+from sheepfs.admin.hypervisor.guest_agent import GuestAgentError, frozen
 
 
 async def silence(agent: FakeAgent, stream: trio.SocketStream) -> None:

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from sheepctl.commands import cluster_setup
-from sheepctl.setup import host_etcd, host_plan
 from sheepfs.core.errors import UsageError
+from sheephost.system import host_etcd, host_plan
 
 DEBIAN = """[Service]
 Environment=ETCD_DATA_DIR=/var/lib/etcd/default

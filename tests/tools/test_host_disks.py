@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from sheepctl.setup import host_disks, host_plan, steps
 from sheepfs.core.errors import UsageError
+from sheephost.drives import host_disks
+from sheephost.plan import steps
+from sheephost.system import host_plan
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from trio.testing import MockClock
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
 from sheepctl.commands import host_linger, host_locks
-from sheepfs.api.analysis.hosts import Host
+from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.etcd_identity import EtcdMember

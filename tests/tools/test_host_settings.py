@@ -10,10 +10,11 @@ import pytest
 
 from e2e.soak import slow
 from sheepctl.__main__ import main
-from sheepfs import __version__, service
+from sheepfs import __version__
 from sheepfs.core.errors import UsageError
 from sheepfs.mount.__main__ import parse
-from sheepfs.service import find_cluster
+from sheepfs.runtime import service
+from sheepfs.runtime.service import find_cluster
 
 
 @pytest.fixture

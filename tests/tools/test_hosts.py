@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
-from sheepfs.api.session import Answers
+from sheepfs.admin.base.session import Answers
+from sheepfs.admin.nodes.host_states import Host, etcd_without, hosts_of, metadata_hosts
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.metadata.etcd_identity import EtcdMember
 

@@ -9,8 +9,8 @@ import trio
 from starlette.types import Receive, Scope, Send
 
 from fakes.waiting import DEADLINE_S
-from sheepfs import http_service
-from sheepfs.http_service import Endpoint
+from sheepfs.monitoring import http_service
+from sheepfs.monitoring.http_service import Endpoint
 
 
 async def test_who_asks_and_takes_nothing_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:

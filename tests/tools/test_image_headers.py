@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from e2e.soak import slow
-from sheepfs.api.transfer import image_formats as formats
-from sheepfs.api.transfer.image_formats import Extent, ImageError
-from sheepfs.api.transfer.image_headers import check_image
+from sheepfs.admin.transfer import image_formats as formats
+from sheepfs.admin.transfer.image_formats import Extent, ImageError
+from sheepfs.admin.transfer.image_headers import check_image
 from sheepfs.core.errors import UsageError
 
 seeded = settings(derandomize=True, deadline=None, database=None, max_examples=100)

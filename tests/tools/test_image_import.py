@@ -20,11 +20,11 @@ import trio.testing
 from e2e.soak import gate_cases, slow
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
-from sheepfs.api.transfer import archives, compression, files
-from sheepfs.api.transfer.backup import backup, restore
-from sheepfs.api.transfer.images import export_image, import_image, import_pieces, import_stream
+from sheepfs.admin.transfer import archives, compression, files
+from sheepfs.admin.transfer.backup import backup, restore
+from sheepfs.admin.transfer.images import export_image, import_image, import_pieces, import_stream
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime.feedback import SHOW_NOTE
 from sheepfs.volume.volume import Volume
 
 PROGRAMS = ("qemu-img", "qemu-nbd", "gzip", "xz", "bzip2", "zstd", "lz4", "tar", "zip")
@@ -435,7 +435,7 @@ async def test_a_cancelled_import_ends_its_thread_and_qemu(make, monkeypatch):
         assert scope.cancelled_caught
         with trio.CancelScope() as scope:
             monkeypatch.setattr(
-                "sheepfs.api.transfer.images.without_zeros", lambda *_: scope.cancel() or ()
+                "sheepfs.admin.transfer.images.without_zeros", lambda *_: scope.cancel() or ()
             )
             await from_file(access, path)
         assert scope.cancelled_caught

@@ -17,8 +17,8 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.one_node import one_node
-from sheepfs.api.transfer import images
-from sheepfs.api.transfer.images import import_image
+from sheepfs.admin.transfer import images
+from sheepfs.admin.transfer.images import import_image
 from sheepfs.core.errors import SheepError, StillHeldError
 
 pytestmark = [slow, pytest.mark.skipif(not shutil.which("qemu-io"), reason="needs qemu-utils")]

@@ -12,15 +12,16 @@ from typing import Any
 import pytest
 
 from sheepctl.commands import cluster_setup, join
-from sheepctl.setup import enrollment, host_etcd, host_plan, steps
-from sheepctl.setup.host_plan import check_address, own_address
-from sheepctl.setup.steps import Step, carry_out, with_settings, without_settings
-from sheepctl.setup.token import Token
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
+from sheephost.plan import steps
+from sheephost.plan.steps import Step, carry_out, with_settings, without_settings
+from sheephost.system import enrollment, host_etcd, host_plan
+from sheephost.system.host_plan import check_address, own_address
+from sheephost.system.token import Token
 
 TOKEN = Token("prod", "https://10.0.0.1:2379", {"identity.key": "secret\n" * 30})
 
@@ -113,7 +114,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     def run(*words: Any, **more: Any) -> str:
         return real(*words, **more) if words[0] in ("wipefs", "mkfs.ext4", "blkid") else ""
 
-    monkeypatch.setattr("sheepctl.setup.host_plan.run", run)
+    monkeypatch.setattr("sheephost.system.host_plan.run", run)
     monkeypatch.setattr(host_plan, "DISK", tmp_path / "disk1")
     monkeypatch.setattr(host_plan, "FSTAB", tmp_path / "fstab")
     monkeypatch.setattr("stat.S_ISBLK", lambda _: True)

@@ -11,16 +11,16 @@ import pytest
 from fakes.sheepctl_bench import CLUSTER, Bench
 from fakes.snapshot_taker import KEYS
 from sheepctl.commands import leave
-from sheepctl.setup import departure, host_etcd
-from sheepctl.setup.host_etcd import MARK, HostEtcd
-from sheepctl.setup.steps import Step
-from sheepfs.api.analysis.decommission import objections
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.session import Answers, Session
+from sheepfs.admin.base.session import Answers, Session
+from sheepfs.admin.nodes.decommission import objections
+from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError
 from sheepfs.metadata.etcd import DeniedError
 from sheepfs.metadata.etcd_identity import EtcdMember as Member
+from sheephost.plan.steps import Step
+from sheephost.system import departure, host_etcd
+from sheephost.system.host_etcd import MARK, HostEtcd
 
 GIB = 1 << 30
 

@@ -15,17 +15,14 @@ from api.test_metadata_backups import cluster
 from e2e.soak import in_soak
 from sheepctl.commands import cluster_restore
 from sheepctl.commands.metadata_restore import metadata_fetch
-from sheepctl.setup import host_disks, host_plan, metadata_copies, restore_source
-from sheepctl.setup.drive_content import node_on
-from sheepfs import durable
-from sheepfs.api import export_directory, metadata_backups
-from sheepfs.api.backups import metadata_copies as in_targets
-from sheepfs.api.backups import pruning, targets
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DeniedError
-from sheepfs.api.client import Client
-from sheepfs.api.health import get_health
+from sheepfs.admin.backup.targets import metadata_copies as in_targets
+from sheepfs.admin.backup.targets import pruning, targets
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.store import DeniedError
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.repair import export_directory, metadata_backups
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.metadata_export import named_maps
@@ -34,6 +31,11 @@ from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.files import AUTHORITY
 from sheepfs.identity.roles import Role
+from sheepfs.runtime import durable
+from sheephost.drives import host_disks
+from sheephost.drives.drive_content import node_on
+from sheephost.restore import metadata_copies, restore_source
+from sheephost.system import host_plan
 from storaged.store import superblock
 
 KEY = ClusterKey(bytes(range(32)))

@@ -11,13 +11,11 @@ import trio
 from api.test_metadata_backups import KEYS
 
 from fakes.memory_etcd import FakeServer
-from sheepctl.setup import metadata_copies, metadata_follower
-from sheepctl.setup.metadata_follower import Follower
-from sheepfs.api import export_directory, export_tip, metadata_backups
-from sheepfs.api.client import Client
-from sheepfs.api.export_directory import generations, increments_of, last_good
-from sheepfs.api.health import get_health
-from sheepfs.api.session import Session
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.repair import export_directory, export_tip, metadata_backups
+from sheepfs.admin.repair.export_directory import generations, increments_of, last_good
 from sheepfs.core import export_increments, map_log
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError
@@ -26,7 +24,9 @@ from sheepfs.core.metadata_export import Export, named_maps
 from sheepfs.core.records import ClusterConfig, FencingRecord
 from sheepfs.metadata import recent_changes
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
+from sheephost.restore import metadata_copies, metadata_follower
+from sheephost.restore.metadata_follower import Follower
 from tools.test_metadata_copies import drives, make_drive  # noqa: F401
 
 CONFIG = ClusterConfig("c" * 32, 8, 0.0)

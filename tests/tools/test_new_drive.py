@@ -2,8 +2,8 @@
 
 import pytest
 
-from sheepctl.setup.drive_content import erasure_warning
-from sheepctl.setup.new_drive import plan_drive
+from sheephost.drives.drive_content import erasure_warning
+from sheephost.drives.new_drive import plan_drive
 from storaged.store import superblock
 
 

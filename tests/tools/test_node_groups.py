@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from sheepfs.api.analysis.loss_assessment import Damage, assess, choose, waiting_groups
-from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem, without
+from sheepfs.admin.nodes.loss_assessment import Damage, assess, choose, waiting_groups
+from sheepfs.admin.nodes.node_groups import holding, nowhere_to_go, removal_problem, without
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.geometry import data_object, make_layer, map_object, pg_of
 from sheepfs.replication.inventory import Replica

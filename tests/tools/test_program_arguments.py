@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepfs import service
 from sheepfs.core.addresses import etcd_addresses, socket_address
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.mount.__main__ import parse as parse_mount
+from sheepfs.runtime import service
 from storaged.__main__ import build_parser as daemon_parser
 
 

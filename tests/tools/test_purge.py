@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from sheepctl.setup.host_etcd import MARK
+from sheephost.system.host_etcd import MARK
 
 POSTRM = Path(__file__).parents[2] / "tools/packaging/debian/sheepfs.postrm"
 FILES = ("etc/default/etcd", "etc/sheepfs/identity/identity.key", "var/lib/etcd/default/member/db")

@@ -9,8 +9,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sheepctl.commandline.parser import build_parser
-from sheepfs.api.text import command, excerpt, lookalike, message, note_lookalike, printable, quoted
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.admin.base.text import (
+    command,
+    excerpt,
+    lookalike,
+    message,
+    note_lookalike,
+    printable,
+    quoted,
+)
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 SEEDED = settings(derandomize=True, deadline=None)
 NAMES = ["vm1.raw", "my disk.raw", "it's.raw", '"x".raw', "-f.raw", "$(id);*.raw", "ü\\.raw"]

@@ -8,11 +8,12 @@ import trio
 
 from sheepctl.commandline.parser import build_parser, parse
 from sheepctl.commands import cluster_setup, join
-from sheepctl.setup import guard, host_plan
-from sheepctl.setup.drive_sealing import Encryption
-from sheepctl.setup.known_cluster import KnownCluster
-from sheepctl.setup.token import Token
 from sheepfs.identity.roles import Role
+from sheephost.drives.drive_sealing import Encryption
+from sheephost.plan import guard
+from sheephost.system import host_plan
+from sheephost.system.known_cluster import KnownCluster
+from sheephost.system.token import Token
 from storaged.__main__ import build_parser as daemon_parser
 
 HOST = "192.0.2.1"

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from sheepctl.commands import host_locks
-from sheepfs.api.analysis.health import assess
+from sheepfs.admin.nodes.figures import assess
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UnreachableError
 

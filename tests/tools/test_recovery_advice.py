@@ -7,8 +7,6 @@ import pytest
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepctl.commands.metadata_status import _strangers
-from sheepctl.setup.etcd_states import Members
-from sheepctl.setup.recovery_advice import Outage, Situation, with_etcd, without_etcd
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
@@ -16,6 +14,8 @@ from sheepfs.core.records import NodeRecord, NodeWish
 from sheepfs.core.timeline import UNKNOWN
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.recovery.sources import NewerCopyRecord
+from sheephost.restore.etcd_states import Members
+from sheephost.restore.recovery_advice import Outage, Situation, with_etcd, without_etcd
 
 ALL, ALONE = "WORKS WORKS WORKS", "WORKS STOPPED STOPPED"
 NEWER = [NewerCopyRecord("h2", "new", "ab12cd34", 9, 0.0)]

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.admin.nodes.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.core.errors import UsageError
-from sheepfs.units import format_duration, parse_duration
+from sheepfs.runtime.units import format_duration, parse_duration
 
 
 @pytest.mark.parametrize(

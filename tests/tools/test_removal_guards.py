@@ -8,12 +8,13 @@ import trio
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
 from sheepctl.commands import host_reset
-from sheepctl.setup import guard, host_disks
-from sheepctl.setup.drive_content import erase
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeRecord
+from sheephost.drives import host_disks
+from sheephost.drives.drive_content import erase
+from sheephost.plan import guard
 from storaged.store import superblock
 
 

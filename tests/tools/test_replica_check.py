@@ -14,9 +14,9 @@ import trio
 from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from sheepfs.api.analysis import replica_check
-from sheepfs.api.analysis.replica_check import Checker, Report
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.disks import replica_check
+from sheepfs.admin.disks.replica_check import Checker, Report
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid

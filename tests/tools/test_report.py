@@ -17,19 +17,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from e2e.soak import slow
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
-from sheepctl.setup import host_report
-from sheepctl.setup.token import Token
-from sheepfs import __version__, service
-from sheepfs.api import session
-from sheepfs.api.alerts.cache import Cached
-from sheepfs.api.alerts.receivers import ReceiverRecord
-from sheepfs.api.analysis.history_reader import HistoryReader
-from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.targets import TargetRecord
-from sheepfs.api.console_users import UserRecord
-from sheepfs.api.ebs.records import KeyRecord, RegionRecord
-from sheepfs.api.report.document import UNSEARCHED, BugReport
-from sheepfs.api.report.redaction import redact
+from sheepfs import __version__
+from sheepfs.admin.backup.targets.sealing import Key
+from sheepfs.admin.backup.targets.targets import TargetRecord
+from sheepfs.admin.base import session
+from sheepfs.admin.health.alerts.cache import Cached
+from sheepfs.admin.health.alerts.receivers import ReceiverRecord
+from sheepfs.admin.health.history.history_reader import HistoryReader
+from sheepfs.admin.health.report.document import UNSEARCHED, BugReport
+from sheepfs.admin.health.report.redaction import redact
+from sheepfs.admin.platforms.console_users import UserRecord
+from sheepfs.admin.platforms.ebs.records import KeyRecord, RegionRecord
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import EventRecord
@@ -37,6 +35,9 @@ from sheepfs.core.tallies import DISK, DRIVE, Tally
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.event_log import EventRecords
+from sheepfs.runtime import service
+from sheephost.system import host_report
+from sheephost.system.token import Token
 
 pytestmark = slow
 

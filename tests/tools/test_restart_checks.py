@@ -14,15 +14,15 @@ import pytest
 import trio
 
 from sheepctl.commands import host_restart
-from sheepctl.setup import running_programs, trial_start
-from sheepctl.setup.restart_check import BLOCKING, blocking
-from sheepctl.setup.running_programs import ETCD, Program, is_outdated
-from sheepctl.setup.steps import exclusively
-from sheepfs.api.checks.codes import CODES
-from sheepfs.api.checks.finding import finding
+from sheepfs.admin.base.codes import CODES
+from sheepfs.admin.base.finding import finding
 from sheepfs.core.errors import TerminalError
 from sheepfs.identity.roles import Role
 from sheepfs.mount import keeper, mountpoint
+from sheephost.plan.steps import exclusively
+from sheephost.system import running_programs, trial_start
+from sheephost.system.restart_check import BLOCKING, blocking
+from sheephost.system.running_programs import ETCD, Program, is_outdated
 
 MOUNT = Program(r"sheepfs-mount@mnt-my\x2dvdis.service", 20)
 WORKER = "/mnt/my-vdis.sheepfs-workers/1"

@@ -7,16 +7,17 @@ import pytest
 from api.test_metadata_backups import KEYS
 
 from fakes.health_facts import facts
-from sheepctl.setup import metadata_copies, restore_proof, restore_source
-from sheepfs.api import export_directory, health, metadata_backups
-from sheepfs.api.backups import targets
-from sheepfs.api.checks.encryption import check_restoring_keys
+from sheepfs.admin.backup.targets import targets
+from sheepfs.admin.health import health
+from sheepfs.admin.health.checks.encryption import check_restoring_keys
+from sheepfs.admin.repair import export_directory, metadata_backups
 from sheepfs.core.kv import Put
 from sheepfs.core.records import NodeRecord, Rotation, SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation
+from sheephost.restore import metadata_copies, restore_proof, restore_source
 from storaged.store import superblock
 from tools.test_metadata_copies import KEY, drives  # noqa: F401
 from tools.test_metadata_follower import CONFIG, Host

@@ -1,4 +1,4 @@
-"""How the programs end (sheepfs.service.run_program)."""
+"""How the programs end (sheepfs.runtime.service.run_program)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fakes.waiting import DEADLINE_S
 
 
 def end_of(main: str) -> subprocess.CompletedProcess[str]:
-    script = f"import sys, threading\nfrom sheepfs.service import run_program\n{main}"
+    script = f"import sys, threading\nfrom sheepfs.runtime.service import run_program\n{main}"
     return subprocess.run(
         [sys.executable, "-c", script],
         capture_output=True,

@@ -10,9 +10,9 @@ import pytest
 
 from sheepctl.__main__ import main
 from sheepctl.output import read_secret
-from sheepctl.setup.steps import without_settings
-from sheepfs import service
-from sheepfs.host_settings import SETTINGS, read_file
+from sheepfs.runtime import service
+from sheepfs.runtime.host_settings import SETTINGS, read_file
+from sheephost.plan.steps import without_settings
 
 REPOSITORY = Path(__file__).parents[2]
 VALID = """\

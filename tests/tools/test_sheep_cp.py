@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from sheepctl import sheep_cp
-from sheepfs.api.transfer import file_copy
+from sheepfs.admin.transfer import file_copy
 
 MIB = 1 << 20
 EXTENT_TREE = 16

@@ -9,9 +9,9 @@ import pytest
 from fakes.alert_receivers import mail_server, private_tls, webhook
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.alerts import delivery, status
-from sheepfs.api.alerts.ledger import Alert, Ledger
-from sheepfs.api.alerts.receivers import ReceiverRecord
+from sheepfs.admin.health.alerts import delivery, status
+from sheepfs.admin.health.alerts.ledger import Alert, Ledger
+from sheepfs.admin.health.alerts.receivers import ReceiverRecord
 from sheepfs.metadata.etcd_errors import DeniedError
 
 SECRET = "hunter2"

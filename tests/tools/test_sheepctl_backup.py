@@ -15,12 +15,12 @@ import trio
 
 from e2e.soak import slow
 from fakes.one_node import Site, one_node
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.transfer import files as transfer_files
-from sheepfs.api.transfer.backup import ORIGIN, backup, restore
-from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
-from sheepfs.api.transfer.disk_settings import DiskSettings
-from sheepfs.api.transfer.switching import UPDATED
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.transfer import files as transfer_files
+from sheepfs.admin.transfer.backup import ORIGIN, backup, restore
+from sheepfs.admin.transfer.backup_stream import AlteredError, BackupError, TruncatedError
+from sheepfs.admin.transfer.disk_settings import DiskSettings
+from sheepfs.admin.transfer.switching import UPDATED
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
@@ -30,8 +30,8 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.feedback import SHOW_NOTE
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.runtime.feedback import SHOW_NOTE
 from sheepfs.volume.volume import Volume
 
 pytestmark = slow

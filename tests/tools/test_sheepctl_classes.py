@@ -8,8 +8,8 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepfs.api import nodes as api_nodes
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.nodes import nodes as api_nodes
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.features import FEATURES
 from sheepfs.core.geometry import make_layer

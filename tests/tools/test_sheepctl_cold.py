@@ -9,10 +9,12 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepfs.api import cold_policies, cold_pools, cold_progress, cold_survey
-from sheepfs.api.analysis.cold import protection
-from sheepfs.api.records import Protection
-from sheepfs.api.session import Session
+from sheepfs.admin.base.records import Protection
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.cold import policies, progress
+from sheepfs.admin.cold import pools as cold_pools
+from sheepfs.admin.cold import survey as cold_survey
+from sheepfs.admin.cold.protection import protection
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord
 from sheepfs.core.features import FEATURES
@@ -141,7 +143,7 @@ def test_unpacking_is_refused_without_room(sheepctl, vm1, monkeypatch):
     async def statuses(_, found):
         return {node: {"total": 100 << 20, "free": 16 << 20} for node in found.nodes}
 
-    monkeypatch.setattr(cold_policies, "take_survey", survey)
+    monkeypatch.setattr(policies, "take_survey", survey)
     monkeypatch.setattr(Session, "statuses", statuses)
     assert "would take 12 MiB" in sheepctl.bad(1, "vdi cold vm1 none")
     assert stored(sheepctl, KEYS.cold_policy(vm1), ColdPolicy).pool == 129
@@ -166,4 +168,4 @@ def test_protection_counts_the_fullest_zones_and_only_nodes_that_are_up():
 
 
 def test_the_wait_expects_what_daemons_pack():
-    assert cold_progress.LEAST_BLOCKS == group_pass.LEAST_BLOCKS
+    assert progress.LEAST_BLOCKS == group_pass.LEAST_BLOCKS

@@ -14,8 +14,8 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS, take_snapshot
-from sheepfs.api import session
-from sheepfs.api.hypervisor import guest_agent
+from sheepfs.admin.base import session
+from sheepfs.admin.hypervisor import guest_agent
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.catalog import Catalog

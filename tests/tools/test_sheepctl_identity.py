@@ -17,9 +17,7 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepctl.__main__ import main
 from sheepctl.commands import join
-from sheepctl.setup import enrollment
-from sheepctl.setup.token import Token
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import ClusterConfig
 from sheepfs.identity.authority import Authority, new_id
@@ -29,6 +27,8 @@ from sheepfs.identity.roles import Role
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.identities import Identities
 from sheepfs.net.transport import TCP
+from sheephost.system import enrollment
+from sheephost.system.token import Token
 
 
 def run(line: str) -> int:
@@ -123,7 +123,7 @@ async def test_a_host_that_takes_over_metadata_stays_who_it_is(
         return await identities.certify(load_public(key), me.id, name or me.name, known_at)
 
     monkeypatch.setattr(join, "IDENTITY", host)
-    monkeypatch.setattr("sheepctl.setup.host_plan.IDENTITY", host)
+    monkeypatch.setattr("sheephost.system.host_plan.IDENTITY", host)
     monkeypatch.setattr(join, "open_session", open_session)
     monkeypatch.setattr(join, "ask_for_certificate", certify)
     monkeypatch.setattr(TCP, "identity", None)

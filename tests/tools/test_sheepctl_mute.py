@@ -6,7 +6,7 @@ import pytest
 
 from fakes.health_facts import cluster
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER, Bench
 from fakes.snapshot_taker import KEYS
-from sheepfs.api import nodes as api_nodes
-from sheepfs.api.session import Answers, Session
+from sheepfs.admin.base.session import Answers, Session
+from sheepfs.admin.nodes import nodes as api_nodes
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import NodeWish
 from sheepfs.core.restore import Restore

@@ -4,7 +4,7 @@ import pytest
 
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.features import FEATURES
 from sheepfs.core.racks import RackRecord

@@ -21,7 +21,7 @@ from sheepctl.__main__ import main
 from sheepctl.commandline.completion import script
 from sheepctl.commandline.parser import build_parser
 from sheepfs.core.errors import SheepError
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from tools.sheepctl_support import commands
 
 NOWHERE = ("--etcd", "127.0.0.1:1")

@@ -5,8 +5,8 @@ from contextlib import nullcontext
 import pytest
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
-from sheepfs.api import session
-from sheepfs.api.client import Client
+from sheepfs.admin.base import session
+from sheepfs.admin.base.client import Client
 
 
 def test_a_schedule_is_added_changed_paused_and_removed(sheepctl):

@@ -11,8 +11,8 @@ from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser, parse
 from sheepctl.commands.settings import EBS, ENTRIES
-from sheepfs.api import settings
-from sheepfs.api.session import Session
+from sheepfs.admin.base import settings
+from sheepfs.admin.base.session import Session
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.records import Record
 

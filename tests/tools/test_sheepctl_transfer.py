@@ -15,10 +15,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fakes.one_node import Site, one_node
-from sheepfs.api import vdis
-from sheepfs.api.transfer.access import incoming_name, without_zeros
-from sheepfs.api.transfer.files import write_file
-from sheepfs.api.transfer.images import diff, export_image, import_image
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.transfer.access import incoming_name, without_zeros
+from sheepfs.admin.transfer.files import write_file
+from sheepfs.admin.transfer.images import diff, export_image, import_image
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -153,7 +153,7 @@ async def test_an_import_never_replaces_a_vdi_even_one_made_meanwhile(
         async def blind(_: Site, name: str) -> str:
             return f"{name}.raw"
 
-        monkeypatch.setattr("sheepfs.api.transfer.images.check_new", blind)
+        monkeypatch.setattr("sheepfs.admin.transfer.images.check_new", blind)
         with pytest.raises(VdiExistsError):
             await import_image(access, str(image_file), "vm1")
         assert access.names == ["vm1.raw"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepfs.api.analysis.ancestry import draw, forest, of_vdi, with_snapshots
+from sheepfs.admin.disks.ancestry import draw, forest, of_vdi, with_snapshots
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 

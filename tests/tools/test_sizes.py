@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sheepfs.core.errors import UsageError
-from sheepfs.units import format_size, parse_size
+from sheepfs.runtime.units import format_size, parse_size
 
 
 @pytest.mark.parametrize(

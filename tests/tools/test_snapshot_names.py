@@ -11,8 +11,8 @@ from vms.hosts import save
 
 from fakes.one_node import one_node
 from sheepctl.commandline.parser import build_parser, parse
-from sheepfs.api import audit, session
-from sheepfs.api.hypervisor.vm_archive import Archive
+from sheepfs.admin.base import audit, session
+from sheepfs.admin.hypervisor.vm_archive import Archive
 from sheepfs.cluster import connecting
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import UsageError, VdiNotFoundError

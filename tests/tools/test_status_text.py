@@ -10,7 +10,7 @@ import pytest
 from fakes.health_facts import cluster
 from fakes.snapshot_taker import KEYS
 from sheepctl.wrapping import wrap
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.clustermap import NodeState, PlacementGroup
 from sheepfs.core.node_status import NodeReport
 from sheepfs.core.quoting import command

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from sheepfs.api.analysis.traffic_rates import Sample, node_rates, vdi_rates
+from sheepfs.admin.health.history.traffic_rates import Sample, node_rates, vdi_rates
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.traffic import Traffic
 

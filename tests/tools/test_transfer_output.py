@@ -7,8 +7,8 @@ import json
 import pytest
 
 from sheepctl.commands.vdi_transfer import Outcome, report
-from sheepfs.api.transfer.backup import BackedUp, Restored
-from sheepfs.api.transfer.images import Differences, Exported, Imported
+from sheepfs.admin.transfer.backup import BackedUp, Restored
+from sheepfs.admin.transfer.images import Differences, Exported, Imported
 from sheepfs.volume.stored_image import Change
 
 MIB = 1 << 20

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from e2e.soak import slow
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
-from sheepfs import units
-from sheepfs.api.settings import RECOVERY
-from sheepfs.api.text import moment, time_of_day
+from sheepfs.admin.base.settings import RECOVERY
+from sheepfs.admin.base.text import moment, time_of_day
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NameRecord, SnapshotRecord
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime import units
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 pytestmark = slow
 

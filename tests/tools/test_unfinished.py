@@ -6,16 +6,16 @@ import pytest
 import trio
 
 from fakes.snapshot_taker import KEYS
-from sheepctl.setup import unfinished
-from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.unfinished import forget, recorded
-from sheepfs.api.health import get_health
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.health import get_health
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.work_records import WorkRecord
+from sheephost.plan import unfinished
+from sheephost.plan.unfinished import forget, recorded
+from sheephost.system.restart_turn import Turn
 
 HOST = socket.gethostname()
 A_DAY_S = 86400

@@ -6,7 +6,8 @@ import sysconfig
 import pytest
 
 from sheepctl.__main__ import main
-from sheepctl.setup import host_etcd, steps
+from sheephost.plan import steps
+from sheephost.system import host_etcd
 
 
 @pytest.fixture

@@ -10,9 +10,10 @@ import trio
 from metadata.secret_site import make_site
 
 from sheepctl.commands import host, identity
-from sheepctl.setup import drive_sealing, upkeep
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.metadata.work_records import read_work
+from sheephost.drives import drive_sealing
+from sheephost.procedures import upkeep
 
 
 @pytest.fixture

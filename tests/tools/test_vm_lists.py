@@ -3,7 +3,7 @@
 from argparse import Namespace
 
 from sheepctl.commands import vm
-from sheepfs.api.vms.saved import SavedVm, VmBackup
+from sheepfs.admin.backup.vms.saved import SavedVm, VmBackup
 
 
 def saved_vm(uuid, **omissions):

@@ -8,9 +8,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from sheepctl.__main__ import main
-from sheepctl.setup.enrollment import read_key, refuse_expired, renew
-from sheepfs.api.analysis.clocks import clock_advice, clock_reasons
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.nodes.clock_skew import clock_advice, clock_reasons
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import SecurityRecord
@@ -20,6 +19,7 @@ from sheepfs.identity.credentials import Identity, describe
 from sheepfs.identity.files import CERTIFICATE, replace
 from sheepfs.identity.private_key import make_key
 from sheepfs.net.transport import TCP
+from sheephost.system.enrollment import read_key, refuse_expired, renew
 
 OURS, ID, DAY_S = Authority.create("ours"), "node-00000001", 86400
 BAD = [

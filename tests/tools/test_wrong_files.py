@@ -15,7 +15,6 @@ from sheepctl.__main__ import main
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.metadata import read_export
 from sheepctl.output import complain, print_facts, say
-from sheepctl.setup.token import Token
 from sheepctl.sheep_cp import quote
 from sheepfs.core.errors import UsageError
 from sheepfs.core.metadata_export import Export
@@ -23,6 +22,7 @@ from sheepfs.core.records import ClusterConfig
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import Identity
 from sheepfs.monitoring.logs import TextFormatter
+from sheephost.system.token import Token
 
 WRONG = {
     "empty": lambda path: path.touch(),

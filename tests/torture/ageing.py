@@ -22,9 +22,9 @@ from ageing.oracle import until
 from ageing.workload import Workload
 
 from e2e.mounted_cluster import QuickCluster
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.connection import connect_async
-from sheepfs.tasks import plain_errors
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.connection import connect_async
+from sheepfs.runtime.tasks import plain_errors
 from torture.direct_file import PUNCH_HOLE, fallocate
 from torture.disk_model import Violation
 from torture.layout import SEPARATE

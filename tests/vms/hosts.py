@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from sheepfs.api.backups import sending
-from sheepfs.api.hypervisor import vm_archive
-from sheepfs.api.hypervisor.qmp import QemuError
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, NVRAM, TPM, Archive, SavedDisk
-from sheepfs.api.schedules import state_disks
-from sheepfs.api.vms import defining, libvirt_host, libvirt_needs
+from sheepfs.admin.backup.schedules import state_disks
+from sheepfs.admin.backup.targets import sending
+from sheepfs.admin.backup.vms import defining, libvirt_host, libvirt_needs
+from sheepfs.admin.hypervisor import vm_archive
+from sheepfs.admin.hypervisor.qmp import QemuError
+from sheepfs.admin.hypervisor.vm_archive import LIBVIRT, NVRAM, TPM, Archive, SavedDisk
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 
 UUID = "0b5e55ed-0000-4000-8000-000000000001"

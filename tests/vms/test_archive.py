@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from sheepfs import durable
-from sheepfs.api.hypervisor import vm_archive
-from sheepfs.api.hypervisor.vm_archive import FIREWALL, LIBVIRT, NVRAM, Archive, ArchiveError
-from sheepfs.api.vms import libvirt_host, proxmox_host
-from sheepfs.api.vms.choices import Choices
+from sheepfs.admin.backup.vms import libvirt_host, proxmox_host
+from sheepfs.admin.backup.vms.choices import Choices
+from sheepfs.admin.hypervisor import vm_archive
+from sheepfs.admin.hypervisor.vm_archive import FIREWALL, LIBVIRT, NVRAM, Archive, ArchiveError
 from sheepfs.core.errors import ConflictError, SheepError, StillHeldError, UsageError
+from sheepfs.runtime import durable
 from vms.hosts import CONFIG, OTHER_UUID, STATE, UUID, disk_xml, domain, put
 
 FIXTURE = Path(__file__).with_name("archive_format_1")

@@ -8,13 +8,13 @@ import pytest
 
 from e2e.soak import in_soak, slow
 from fakes.one_node import one_node
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.hypervisor.sightings import DOMAIN, PROXMOX, Device, Sighting, Survey
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, ArchiveError, SavedDisk
-from sheepfs.api.schedules import host_requests, state_disks
-from sheepfs.api.vms import comparing, single_disks
-from sheepfs.api.vms.defining import define, read_archive
-from sheepfs.api.vms.restoring import restore
+from sheepfs.admin.backup.schedules import host_requests, state_disks
+from sheepfs.admin.backup.vms import comparing, single_disks
+from sheepfs.admin.backup.vms.defining import define, read_archive
+from sheepfs.admin.backup.vms.restoring import restore
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor.sightings import DOMAIN, PROXMOX, Device, Sighting, Survey
+from sheepfs.admin.hypervisor.vm_archive import LIBVIRT, Archive, ArchiveError, SavedDisk
 from sheepfs.core.errors import HeldElsewhereError, UsageError, VdiExistsError
 from sheepfs.metadata.vm_sets import VM_SET, VmSet
 from vms.hosts import CONFIG, OTHER_UUID, UUID, back_up, disk_xml, domain, save, save_domain

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from harness.prerequisites import needs
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive, SavedDisk, parse_domain
-from sheepfs.api.vms import libvirt_needs
-from sheepfs.api.vms.copies import Copy
+from sheepfs.admin.backup.vms import libvirt_needs
+from sheepfs.admin.backup.vms.copies import Copy
+from sheepfs.admin.hypervisor.vm_archive import LIBVIRT, Archive, SavedDisk, parse_domain
 from sheepfs.core.errors import UsageError
 from vms.hosts import CONFIG, disk_xml, domain
 

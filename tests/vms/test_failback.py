@@ -7,9 +7,9 @@ from api.scheduling import add
 
 from e2e.soak import in_soak
 from fakes.one_node import one_node
-from sheepfs.api.backups import targets
-from sheepfs.api.schedules import manage, state_disks
-from sheepfs.api.vms import defining
+from sheepfs.admin.backup.schedules import manage, state_disks
+from sheepfs.admin.backup.targets import targets
+from sheepfs.admin.backup.vms import defining
 from sheepfs.core.errors import SheepError
 from vms.hosts import UUID
 from vms.test_restoring import no_hypervisor as no_hypervisor

@@ -5,11 +5,11 @@ import subprocess
 from api.test_vm_discovery import as_disk, overlay
 
 from harness.prerequisites import needs
-from sheepfs.api.hypervisor import proxmox_devices, proxmox_passthrough
-from sheepfs.api.hypervisor.guests import Guest
-from sheepfs.api.hypervisor.image_files import ImageFiles
-from sheepfs.api.schedules import freezing
-from sheepfs.api.vms import proxmox_config
+from sheepfs.admin.backup.schedules import freezing
+from sheepfs.admin.backup.vms import proxmox_config
+from sheepfs.admin.hypervisor import proxmox_devices, proxmox_passthrough
+from sheepfs.admin.hypervisor.guests import Guest
+from sheepfs.admin.hypervisor.image_files import ImageFiles
 from vms.hosts import put
 
 OURS, GAP, EXCLUDED, EXCLUDED_OURS, NOTHING = "ours", "gap", "excluded", "excluded ours", ""

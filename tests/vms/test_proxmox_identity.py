@@ -7,17 +7,17 @@ from backups.two_sites import target_in_memory
 
 from e2e.soak import in_soak
 from fakes.one_node import one_node
-from sheepfs.api import vdis
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.hypervisor.image_files import ImageFiles
-from sheepfs.api.hypervisor.sightings import PROXMOX, Device, Sighting, Survey
-from sheepfs.api.hypervisor.vm_archive import Archive
-from sheepfs.api.schedules import discovery, running, state_disks
-from sheepfs.api.schedules.discovery import Finder
-from sheepfs.api.schedules.proxmox_keys import History, SavedGuest
-from sheepfs.api.vms import saved
-from sheepfs.api.vms.defining import define
-from sheepfs.api.vms.restoring import restore
+from sheepfs.admin.backup.schedules import discovery, running, state_disks
+from sheepfs.admin.backup.schedules.discovery import Finder
+from sheepfs.admin.backup.schedules.proxmox_keys import History, SavedGuest
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.vms import saved
+from sheepfs.admin.backup.vms.defining import define
+from sheepfs.admin.backup.vms.restoring import restore
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.hypervisor.image_files import ImageFiles
+from sheepfs.admin.hypervisor.sightings import PROXMOX, Device, Sighting, Survey
+from sheepfs.admin.hypervisor.vm_archive import Archive
 from sheepfs.metadata.vm_sets import VmSet
 from vms.hosts import OTHER_UUID, UUID, back_up, put, save
 

@@ -12,12 +12,7 @@ from e2e.soak import in_soak, slow
 from fakes.memory_console import memory_console
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
-from sheepfs.api import console_users, snapshots, vdis
-from sheepfs.api.backups import restoring as single
-from sheepfs.api.backups import sending, targets
-from sheepfs.api.backups.points import listed_times
-from sheepfs.api.hypervisor.vm_archive import LIBVIRT, Archive
-from sheepfs.api.schedules import (
+from sheepfs.admin.backup.schedules import (
     host_requests,
     manage,
     manual,
@@ -26,9 +21,15 @@ from sheepfs.api.schedules import (
     state_disks,
     unfinished,
 )
-from sheepfs.api.vms import backing, listing, restoring, saved
-from sheepfs.api.vms.defining import define, read_archive
-from sheepfs.api.vms.restoring import restore
+from sheepfs.admin.backup.targets import restoring as single
+from sheepfs.admin.backup.targets import sending, targets
+from sheepfs.admin.backup.targets.points import listed_times
+from sheepfs.admin.backup.vms import backing, listing, restoring, saved
+from sheepfs.admin.backup.vms.defining import define, read_archive
+from sheepfs.admin.backup.vms.restoring import restore
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.hypervisor.vm_archive import LIBVIRT, Archive
+from sheepfs.admin.platforms import console_users
 from sheepfs.core.errors import (
     ConflictError,
     HeldElsewhereError,

@@ -8,10 +8,10 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import NoSpaceError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.replication import postponed, stalls
+from sheepfs.runtime.callbacks import OperationError
 from volume.cached_writes import BLOCK, written_once
 from volume.faults import ZEROS, B, C, Space, answer_writes, give_up_snapshot, restart
 

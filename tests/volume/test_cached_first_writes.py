@@ -8,11 +8,11 @@ import trio
 
 from e2e.soak import gate_cases, slow
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import NoSpaceError, Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import postponed, sending
+from sheepfs.runtime.callbacks import OperationError, completion
 from sheepfs.volume.mapping import rewrite
 from sheepfs.volume.vdimap import VdiMap
 from volume.cached_writes import BLOCK, burst, held_up, written_once
@@ -272,7 +272,7 @@ async def test_a_successor_that_knows_no_first_writes_reports_the_loss(tmp_path,
         write_at_once(mount)
         await mount.end()
         answer_writes(cluster)
-        monkeypatch.setattr("sheepfs.write_cache.WriteCache.is_first", lambda *_: False)
+        monkeypatch.setattr("sheepfs.runtime.write_cache.WriteCache.is_first", lambda *_: False)
         for _ in range(2):
             mount = await restart(mount)
             assert await mount.read(0, 1) + await mount.read(AT, 1) == b"a\0"

@@ -15,7 +15,6 @@ import trio.testing
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import LAYER, StaticMount
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
     HeldElsewhereError,
     OutcomeUnknownError,
@@ -28,6 +27,7 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.attach import Attachment
 from sheepfs.replication import replicator, sending
+from sheepfs.runtime.callbacks import OperationError
 from sheepfs.volume import attached, flusher, stored_reads
 from volume.one_disk import BLOCK, A, B, copies, fill, mounted
 

@@ -15,9 +15,9 @@ import trio
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from sheepfs.callbacks import completion
 from sheepfs.core.geometry import OBJECT_SIZE, make_layer
 from sheepfs.core.records import VdiRecord
+from sheepfs.runtime.callbacks import completion
 from sheepfs.volume.volume import Volume
 
 OBJECTS = 200

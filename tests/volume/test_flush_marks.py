@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from sheepfs.journal import Journal, create_file
+from sheepfs.runtime.journal import Journal, create_file
 from sheepfs.volume.unstored import Unstored
 
 

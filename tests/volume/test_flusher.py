@@ -12,12 +12,12 @@ import trio
 import trio.testing
 
 from fakes.waiting import wait_until
-from sheepfs.callbacks import Completed, OperationError, completion, countdown
 from sheepfs.core.errors import CorruptError, SheepError, UnreachableError
 from sheepfs.core.geometry import data_object, map_object
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.replication.object_writes import ObjectState
 from sheepfs.replication.replicator import Replicator
+from sheepfs.runtime.callbacks import Completed, OperationError, completion, countdown
 from sheepfs.volume import flusher as flusher_module
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.vdimap import VdiMap

@@ -15,7 +15,6 @@ from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import FencedError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
     MAP_ENTRIES_PER_OBJECT,
@@ -25,6 +24,7 @@ from sheepfs.core.geometry import (
     pg_of,
 )
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError
 
 pytestmark = slow
 

@@ -13,9 +13,9 @@ import trio
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
+from sheepfs.runtime.callbacks import OperationError
 from volume.one_disk import BLOCK, A, B, copies, fill, mounted
 
 

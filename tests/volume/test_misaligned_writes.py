@@ -11,9 +11,9 @@ from replica.cold_reads import make_cold, put_in_place
 from e2e.soak import slow
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.geometry import data_object
-from sheepfs.scheduler import STUCK_S, Lane, Party, Scheduler
+from sheepfs.runtime.callbacks import OperationError
+from sheepfs.runtime.scheduler import STUCK_S, Lane, Party, Scheduler
 from storaged.store.segments import planning
 from volume.cached_writes import BLOCK, burst, written_once
 from volume.faults import B, C, answer_writes, restart
@@ -90,7 +90,7 @@ async def test_later_damage_of_an_edge_is_repaired_or_fails_the_flush(tmp_path, 
 
 async def test_overlapping_ones_with_uncached_edges_stay_in_their_batch(tmp_path, monkeypatch):
     rng = random.Random(1)
-    monkeypatch.setattr("sheepfs.scheduler.STUCK_S", 600)
+    monkeypatch.setattr("sheepfs.runtime.scheduler.STUCK_S", 600)
     async with written_once(tmp_path) as (cluster, mount):
         image = bytearray(rng.randbytes(22 * BLOCK))
         await mount.write(0, bytes(image))

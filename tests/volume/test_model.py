@@ -18,11 +18,11 @@ from e2e.soak import always_or_at_full_length, slow
 from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
 from fakes.static_mount import COPIES, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object, object_count, pg_of
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator
+from sheepfs.runtime.callbacks import OperationError, read_bytes
 from storaged.replica import comparison
 
 pytestmark = slow

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import wait_all_tasks_blocked
 
-from sheepfs.callbacks import OperationError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, data_object
 from sheepfs.core.runs import bits_of
 from sheepfs.replication.object_writes import Housekeeping
-from sheepfs.scheduler import REQUEST_COST, Lane, Party, Scheduler
-from sheepfs.tasks import for_each
+from sheepfs.runtime.callbacks import OperationError
+from sheepfs.runtime.scheduler import REQUEST_COST, Lane, Party, Scheduler
+from sheepfs.runtime.tasks import for_each
 from sheepfs.volume.pool_copies import PIECE_BLOCKS, PoolCopier, pieces_of
 
 

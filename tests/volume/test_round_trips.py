@@ -19,8 +19,8 @@ from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, index_of
 from sheepfs.core.map_page import format_pages
 from sheepfs.core.wire import Op
-from sheepfs.journal import Journal
 from sheepfs.net.link import Link
+from sheepfs.runtime.journal import Journal
 from sheepfs.volume.holes import seek
 from sheepfs.volume.vdimap import VdiMap
 

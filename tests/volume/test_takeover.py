@@ -17,7 +17,6 @@ from e2e.soak import slow
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
     CorruptError,
     FencedError,
@@ -27,6 +26,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator
+from sheepfs.runtime.callbacks import OperationError
 from sheepfs.volume import crash_resync
 from sheepfs.volume.mapping import sweep
 

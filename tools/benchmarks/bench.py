@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks import bench_beside, debian_limits
 from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, lay_out
 from sheepfs.core.errors import UsageError
-from sheepfs.units import parse_size
+from sheepfs.runtime.units import parse_size
 
 SUBCOMMANDS = (
     "recovery",

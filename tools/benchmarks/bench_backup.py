@@ -25,12 +25,12 @@ from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.seaweedfs import WEED, S3Server
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api.backups.directory import DirectoryStore
-from sheepfs.api.backups.s3 import S3Store
-from sheepfs.api.backups.store import Store
+from sheepfs.admin.backup.targets.directory import DirectoryStore
+from sheepfs.admin.backup.targets.s3 import S3Store
+from sheepfs.admin.backup.targets.store import Store
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.units import format_size, parse_size
+from sheepfs.runtime.units import format_size, parse_size
 
 SAMPLE_S = 0.01
 WAIT_S = 60

@@ -30,8 +30,8 @@ from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.processes import StartError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
 from sheepfs.core.stripes import Code
-from sheepfs.service import argument_type
-from sheepfs.units import parse_count, parse_duration, parse_size
+from sheepfs.runtime.service import argument_type
+from sheepfs.runtime.units import parse_count, parse_duration, parse_size
 from storaged.cold.pack_format import pack_id
 from storaged.store.entry import ENTRY
 from storaged.store.object_catalog import ObjectCatalog

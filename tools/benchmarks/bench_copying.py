@@ -27,8 +27,8 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.stripes import Code
-from sheepfs.service import argument_type
-from sheepfs.units import parse_count, parse_size
+from sheepfs.runtime.service import argument_type
+from sheepfs.runtime.units import parse_count, parse_size
 
 GROUPS = 4
 """So few that the work for each group hardly counts, as on a large drive."""

@@ -18,9 +18,9 @@ from typing import Any
 from benchmarks.fio_jobs import MIB
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
-from sheepfs.api.transfer.compression import compressor
+from sheepfs.admin.transfer.compression import compressor
 from sheepfs.core.errors import UsageError
-from sheepfs.units import format_size, parse_size
+from sheepfs.runtime.units import format_size, parse_size
 
 IMAGES = ("raw.zst", "qcow2.zst")
 """One that is streamed, and one that is spooled and read by qemu-nbd."""

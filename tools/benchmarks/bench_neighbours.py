@@ -25,8 +25,8 @@ from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.quiet_disk import PAUSE_S, PROBES, Span, probing
 from benchmarks.slow_drive import slow_drive, watching_stalls
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.service import argument_type
-from sheepfs.units import parse_count, parse_duration, parse_size
+from sheepfs.runtime.service import argument_type
+from sheepfs.runtime.units import parse_count, parse_duration, parse_size
 
 MOST_SLOWDOWN = 8
 LEAST_SHARE = 0.5

@@ -27,7 +27,7 @@ from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.errors import UsageError
 from sheepfs.core.stripes import Code
-from sheepfs.units import format_size, parse_size
+from sheepfs.runtime.units import format_size, parse_size
 
 PATIENCE_S = 3600.0
 LOOK_EVERY_S = 0.5

@@ -24,7 +24,7 @@ from benchmarks import other_version
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
-from sheepfs.units import parse_size
+from sheepfs.runtime.units import parse_size
 
 BASELINE = "1f8133bb"
 LIMIT = 1.1

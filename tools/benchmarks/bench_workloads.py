@@ -36,8 +36,8 @@ from benchmarks.workloads import (
     data_bytes,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.service import argument_type
-from sheepfs.units import format_size, parse_count, parse_duration, parse_size
+from sheepfs.runtime.service import argument_type
+from sheepfs.runtime.units import format_size, parse_count, parse_duration, parse_size
 
 MOST_STEAL = 0.05
 ATTEMPTS = 4

@@ -19,8 +19,8 @@ import trio
 from benchmarks.machine_counters import processor_s
 from benchmarks.workloads import Testbed
 from sheepctl.quickstart.processes import StartError, wait_for
-from sheepfs.api.connection import connect_async
-from sheepfs.api.session import Session
+from sheepfs.admin.base.connection import connect_async
+from sheepfs.admin.base.session import Session
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.cold_records import ColdPolicy, PackingRecord
 from sheepfs.core.kv import Put, Transaction

@@ -16,8 +16,8 @@ from unittest.mock import patch
 from benchmarks.machine_counters import peak_mib, processor_s
 from sheepctl.__main__ import run
 from sheepctl.quickstart.local_cluster import LocalCluster
-from sheepctl.setup import metadata_copies
-from sheepfs.api import export_directory, metadata_backups
+from sheepfs.admin.repair import export_directory, metadata_backups
+from sheephost.restore import metadata_copies
 from storaged.store import superblock
 
 HOUR_S = 3600

@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 import trio
 
-from sheepfs import poller
+from sheepfs.runtime import poller
 from storaged import __main__ as main
 
 WORTH_NOTING_MS = 1.0

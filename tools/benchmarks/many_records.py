@@ -12,7 +12,7 @@ from sheepfs.core.records import LayerRecord, NameRecord, SnapshotRecord, VdiRec
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.store import Reading, Revision, Store
-from sheepfs.tasks import for_each
+from sheepfs.runtime.tasks import for_each
 
 FIRST = 100_000
 """Ids from here on: no VDI of the cluster has them yet."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.quickstart.processes import StartError
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 
 def say(text: str) -> None:

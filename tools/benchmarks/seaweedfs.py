@@ -16,7 +16,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 from sheepctl.quickstart.processes import StartError
-from sheepfs.api.backups.store import S3Access
+from sheepfs.admin.backup.targets.store import S3Access
 
 WEED = Path(__file__).parents[2] / ".cache/seaweedfs/bin/weed"
 BUCKET = "backups"

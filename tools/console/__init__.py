@@ -7,9 +7,9 @@ redirect(
         "console.cached_views:Look": "console.cached_views:CachedView",
         "console.jobs:BackgroundWork": "console.jobs:Job",
         "console.jobs:Works": "console.jobs:Jobs",
-        "console.links": "sheepfs.api.link_pool",
+        "console.links": "sheepfs.admin.base.link_pool",
         "console.looks": "console.cached_views",
-        "console.users": "sheepfs.api.console_users",
+        "console.users": "sheepfs.admin.platforms.console_users",
         "console.works": "console.jobs",
     }
 )

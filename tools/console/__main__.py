@@ -12,7 +12,7 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__
-from sheepfs.http_service import (
+from sheepfs.monitoring.http_service import (
     add_endpoint_options,
     find_endpoint,
     run_service,
@@ -20,14 +20,14 @@ from sheepfs.http_service import (
     stop_signals,
 )
 from sheepfs.monitoring.logs import add_log_options, fields
-from sheepfs.service import (
+from sheepfs.runtime.service import (
     add_cluster_options,
     add_version,
     notify,
     run_program,
     share_one_heap,
 )
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 
@@ -68,10 +68,10 @@ async def _main(args: argparse.Namespace) -> None:
     from console.outlook import Outlook
     from console.uploads import Uploads
     from console.web import Web
-    from sheepfs.api.client import open_client
-    from sheepfs.api.console_users import UserBook
-    from sheepfs.api.events import recording
-    from sheepfs.api.transfer.opening import open_access
+    from sheepfs.admin.base.client import open_client
+    from sheepfs.admin.base.events import recording
+    from sheepfs.admin.platforms.console_users import UserBook
+    from sheepfs.admin.transfer.opening import open_access
 
     endpoint = find_endpoint(args)
     with plain_errors(), stop_signals(log) as stopped:

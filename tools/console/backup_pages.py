@@ -16,8 +16,8 @@ from console.logins import Login
 from console.outlook import Outlook
 from console.schedule_changes import OF_SCHEDULES
 from console.schedule_form import form_of
-from sheepfs.api.backup_state.vm_labels import repeated
-from sheepfs.api.schedules import manage
+from sheepfs.admin.backup.schedules import manage
+from sheepfs.admin.backup.state.vm_labels import repeated
 
 Respond = Callable[..., Awaitable[Response]]
 

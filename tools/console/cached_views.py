@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 import trio
 
 from sheepfs.core.errors import SheepError
-from sheepfs.tasks import first_error
+from sheepfs.runtime.tasks import first_error
 
 log = logging.getLogger(__name__)
 

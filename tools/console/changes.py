@@ -19,19 +19,27 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import trio
 
 from console.schedule_form import schedule_in
-from sheepfs.api import image_disks, mutes, nodes, snapshots, trash, vdis
-from sheepfs.api.analysis.node_groups import nowhere_to_go
-from sheepfs.api.backups import restoring, sending, targets
-from sheepfs.api.backups.store import DeniedError
-from sheepfs.api.client import Client
-from sheepfs.api.disk_classes import parse_class
-from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
-from sheepfs.api.hosts import known_host, maintain
-from sheepfs.api.schedules import manage, manual, members, status, taking
-from sheepfs.api.session import Session
-from sheepfs.api.text import message, moment
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.vms import restoring as vm_restoring
+from sheepfs.admin.backup.schedules import manage, manual, members, status, taking
+from sheepfs.admin.backup.targets import restoring, sending, targets
+from sheepfs.admin.backup.targets.store import DeniedError
+from sheepfs.admin.backup.vms import restoring as vm_restoring
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.text import message, moment
+from sheepfs.admin.disks import image_disks, snapshots, trash, vdis
+from sheepfs.admin.disks.steps import (
+    LEAST_SIZE,
+    read_bandwidth,
+    read_iops,
+    say_cold_policy,
+    say_limits,
+)
+from sheepfs.admin.health import mutes
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.nodes.disk_classes import parse_class
+from sheepfs.admin.nodes.hosts import known_host, maintain
+from sheepfs.admin.nodes.node_groups import nowhere_to_go
+from sheepfs.admin.transfer.access import Access
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
@@ -41,10 +49,10 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
-from sheepfs.feedback import SHOW_PROGRESS, Moved
 from sheepfs.monitoring.logs import fields
-from sheepfs.tasks import first_error
-from sheepfs.units import (
+from sheepfs.runtime.feedback import SHOW_PROGRESS, Moved
+from sheepfs.runtime.tasks import first_error
+from sheepfs.runtime.units import (
     format_size,
     is_relative,
     parse_count,

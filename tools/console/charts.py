@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from sheepfs.api.analysis.history import FIGURES, LOAD_FIGURES, Figure, columns
-from sheepfs.api.text import moment
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.health.history.charts import FIGURES, LOAD_FIGURES, Figure, columns
 from sheepfs.core.curves import DAY, HOUR, MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100

@@ -11,10 +11,11 @@ from contextlib import suppress
 import trio
 
 from console.cached_views import WAIT_S, WANTED_S, CachedView
-from sheepfs.api import cold_policies, cold_pools, cold_space
-from sheepfs.api.client import Client
-from sheepfs.api.cold_pools import ColdPoolInfo
-from sheepfs.api.records import VdiCold
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.records import VdiCold
+from sheepfs.admin.cold import policies, space
+from sheepfs.admin.cold import pools as cold_pools
+from sheepfs.admin.cold.pools import ColdPoolInfo
 from sheepfs.core.errors import SheepError
 
 EVERY_S = 30.0
@@ -79,12 +80,12 @@ class ColdViews:
         oldest, client = trio.current_time() - WANTED_S, self._client
         self._wanted = {vdi: at for vdi, at in self._wanted.items() if at >= oldest}
         found = {
-            vdi: VdiCold(await cold_policies.get_policy(client, vdi), None)
+            vdi: VdiCold(await policies.get_policy(client, vdi), None)
             for vdi in reversed(list(self._wanted))
         }
         with trio.move_on_after(MEASURE_S):
             for vdi, cold in found.items():
                 with suppress(SheepError):
                     _, record, _ = await client.catalog.vdis.find(vdi)
-                    found[vdi] = VdiCold(cold.policy, (await cold_space.measure(client, record))[0])
+                    found[vdi] = VdiCold(cold.policy, (await space.measure(client, record))[0])
         return found

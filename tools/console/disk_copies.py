@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from sheepfs.api.analysis.drives import Drive
+from sheepfs.admin.nodes.drive_states import Drive
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.geometry import data_object, object_count
 

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.api.session import Session
-from sheepfs.api.traffic import Load, TrafficMonitor, TrafficRates
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.history.traffic import Load, TrafficMonitor, TrafficRates
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.errors import SheepError
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 WANTED_S = HOUR.length_s
 MOST_DISKS = 1000

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import trio
 
 from console.cached_views import CachedView
-from sheepfs.api.history import History, get_disk_history, get_drive_history
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.history.history import History, get_disk_history, get_drive_history
 from sheepfs.core.curves import DAY, HOUR, WEEK, Span
 
 SPANS = (HOUR, DAY, WEEK)

@@ -15,7 +15,7 @@ import trio
 
 from console.changes import Done, Later, explain, tell
 from sheepfs.core.errors import UsageError
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 MOST = 20
 """Jobs running at a time; also the failures that are kept, and the successes."""

@@ -16,7 +16,7 @@ from ipaddress import ip_address
 
 import trio
 
-from sheepfs.api.console_users import UserBook, UserRecord, is_password_of
+from sheepfs.admin.platforms.console_users import UserBook, UserRecord, is_password_of
 
 LASTS_S = 12 * 3600.0
 MOST_LOGINS = 1000

@@ -16,28 +16,28 @@ from console.cold_views import ColdViews
 from console.disk_history import DiskHistory
 from console.history_views import HistoryViews
 from console.target_views import TargetViews
-from sheepfs.api import mutes
-from sheepfs.api.alerts import status as alerts
-from sheepfs.api.alerts.ledger import Alert
-from sheepfs.api.alerts.receivers import Receiver
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.backups import history, targets
-from sheepfs.api.client import Client
-from sheepfs.api.cold_settings import read_settings
-from sheepfs.api.disks import all_vdis, trash_facts, trash_items
-from sheepfs.api.drives import Drive, drives_with
-from sheepfs.api.events import Event, list_events
-from sheepfs.api.health import Health, health_with
-from sheepfs.api.hosts import hosts_with
-from sheepfs.api.link_pool import OpenLinks
-from sheepfs.api.mutes import Mute
-from sheepfs.api.nodes import all_wishes, rows_of
-from sheepfs.api.quotas import Quota, list_quotas
-from sheepfs.api.schedules import status as schedules
-from sheepfs.api.scrub import scrub_state
-from sheepfs.api.session import Answers, Session
-from sheepfs.api.traffic import TrafficMonitor, get_history
-from sheepfs.api.vms import listing as vm_listing
+from sheepfs.admin.backup.schedules import status as schedules
+from sheepfs.admin.backup.targets import history, targets
+from sheepfs.admin.backup.vms import listing as vm_listing
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.events import Event, list_events
+from sheepfs.admin.base.link_pool import OpenLinks
+from sheepfs.admin.base.session import Answers, Session
+from sheepfs.admin.disks.quotas import Quota, list_quotas
+from sheepfs.admin.disks.steps import all_vdis, trash_facts, trash_items
+from sheepfs.admin.health import mutes
+from sheepfs.admin.health.alerts import status as alerts
+from sheepfs.admin.health.alerts.ledger import Alert
+from sheepfs.admin.health.alerts.receivers import Receiver
+from sheepfs.admin.health.cold_settings import read_settings
+from sheepfs.admin.health.health import Health, health_with
+from sheepfs.admin.health.history.traffic import TrafficMonitor, get_history
+from sheepfs.admin.health.mutes import Mute
+from sheepfs.admin.nodes.drives import Drive, drives_with
+from sheepfs.admin.nodes.host_states import Host
+from sheepfs.admin.nodes.hosts import hosts_with
+from sheepfs.admin.nodes.nodes import all_wishes, rows_of
+from sheepfs.admin.repair.scrub import scrub_state
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.traffic import KINDS
 

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from console.outlook import Backups, ClusterState, Disks, Hosts, LastBackups
 from console.target_views import Backup
-from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
-from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
-from sheepfs.api.backups.targets import Target
-from sheepfs.api.checks.codes import ADVICE, WARNING
-from sheepfs.api.checks.finding import Finding
-from sheepfs.api.hosts import what_needs
-from sheepfs.api.nodes import without_now
-from sheepfs.api.session import Answers
+from sheepfs.admin.backup.targets.targets import Target
+from sheepfs.admin.base.codes import ADVICE, WARNING
+from sheepfs.admin.base.finding import Finding
+from sheepfs.admin.base.session import Answers
+from sheepfs.admin.disks.ancestry import Branch, forest, of_vdi
+from sheepfs.admin.nodes.host_states import Host
+from sheepfs.admin.nodes.hosts import what_needs
+from sheepfs.admin.nodes.node_groups import holding, nowhere_to_go, removal_problem
+from sheepfs.admin.nodes.nodes import without_now
+from sheepfs.admin.nodes.recovery import Recovery, node_recoveries, whole_recovery
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import VdiRecord
-from sheepfs.units import parse_count
+from sheepfs.runtime.units import parse_count
 
 if TYPE_CHECKING:
     from sheepfs.metadata.snapshot_records import Snapshot

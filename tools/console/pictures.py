@@ -11,10 +11,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from console.pages import address_of, host_of
-from sheepfs.api.analysis.history import format_count, format_latency
-from sheepfs.api.text import moment, printable, time_of_day
+from sheepfs.admin.base.text import moment, printable, time_of_day
+from sheepfs.admin.health.history.charts import format_count, format_latency
 from sheepfs.core.names import folder_of
-from sheepfs.units import format_duration, format_size
+from sheepfs.runtime.units import format_duration, format_size
 
 MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from console.changes import Desk, Done, Form, Later
 from console.schedule_form import edited_schedule
-from sheepfs.api.schedules import manage, running
-from sheepfs.api.schedules.status import Status
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.schedules.status import Status
 from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.feedback import note
+from sheepfs.runtime.feedback import note
 
 if TYPE_CHECKING:
     from sheepfs.cluster.holder_requests import OnProgress

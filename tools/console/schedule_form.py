@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any
 
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.schedules import manage
-from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.admin.backup.schedules import manage
+from sheepfs.admin.backup.schedules.records import ScheduleRecord
+from sheepfs.admin.backup.targets.retention import Keep
 from sheepfs.core.errors import UsageError
-from sheepfs.units import parse_count, parse_duration
+from sheepfs.runtime.units import parse_count, parse_duration
 
 
 def schedule_in(form: Mapping[str, str]) -> ScheduleRecord:

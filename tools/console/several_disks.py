@@ -24,12 +24,12 @@ from console.changes import (
     snapshot,
     tell,
 )
-from sheepfs.api import snapshots
-from sheepfs.api.backups import sending, targets
-from sheepfs.api.records import VdiInfo
-from sheepfs.api.schedules import manual
-from sheepfs.api.schedules.status import summary
-from sheepfs.api.text import some_of
+from sheepfs.admin.backup.schedules import manual
+from sheepfs.admin.backup.schedules.status import summary
+from sheepfs.admin.backup.targets import sending, targets
+from sheepfs.admin.base.records import VdiInfo
+from sheepfs.admin.base.text import some_of
+from sheepfs.admin.disks import snapshots
 from sheepfs.core.errors import TerminalError, UsageError
 
 if TYPE_CHECKING:

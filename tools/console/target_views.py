@@ -15,12 +15,12 @@ from typing import NamedTuple
 import trio
 
 from console.cached_views import CachedView
-from sheepfs.api.backups import targets
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.sets import is_state
-from sheepfs.api.backups.sides import Verdict
-from sheepfs.api.client import Client
-from sheepfs.api.vms import saved
+from sheepfs.admin.backup.targets import targets
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.sets import is_state
+from sheepfs.admin.backup.targets.sides import Verdict
+from sheepfs.admin.backup.vms import saved
+from sheepfs.admin.base.client import Client
 
 EVERY_S = 120.0
 """Listing a bucket costs money. This cluster's own new backups show without this wait."""

@@ -18,14 +18,14 @@ from console.forms import demand_own_site, demand_right, demand_writer, read_for
 from console.jobs import Jobs
 from console.logins import Login
 from console.uploads import Uploads
-from sheepfs.api.transfer.access import Access, Readable
-from sheepfs.api.transfer.files import STREAM
-from sheepfs.api.transfer.image_copies import check_export
-from sheepfs.api.transfer.images import send_image, unchanging
+from sheepfs.admin.transfer.access import Access, Readable
+from sheepfs.admin.transfer.files import STREAM
+from sheepfs.admin.transfer.image_copies import check_export
+from sheepfs.admin.transfer.images import send_image, unchanging
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.wire import Buffer
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from console.changes import Done, Form, Later, name_in, new_copies_in, number_in
-from sheepfs.api.text import printable
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.transfer.images import check_format, import_stream
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.transfer.access import Access
+from sheepfs.admin.transfer.images import check_format, import_stream
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_vdi_size
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 if TYPE_CHECKING:
     from sheepfs.cluster.holder_requests import OnProgress

@@ -59,14 +59,14 @@ from console.pictures import Pictures
 from console.several_disks import change_several
 from console.transfers import Transfers
 from console.uploads import Uploads
-from sheepfs.api import audit
-from sheepfs.api.analysis.history import pace
-from sheepfs.api.disks import say_cold_policy
-from sheepfs.api.report.cluster_parts import add_cluster
-from sheepfs.api.report.document import BugReport
+from sheepfs.admin.base import audit
+from sheepfs.admin.disks.steps import say_cold_policy
+from sheepfs.admin.health.history.charts import pace
+from sheepfs.admin.health.report.cluster_parts import add_cluster
+from sheepfs.admin.health.report.document import BugReport
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.runtime.feedback import SHOW_NOTE
 
 log = logging.getLogger(__name__)
 

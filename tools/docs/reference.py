@@ -13,7 +13,7 @@ from pathlib import Path
 from sheepctl.commandline.command_parser import CommandParser
 from sheepctl.commandline.man import PROGRAMS, parser_of
 from sheepctl.commandline.outline import DUPLICATES
-from sheepfs.host_settings import SETTINGS
+from sheepfs.runtime.host_settings import SETTINGS
 
 PAGE = Path(__file__).parents[2] / "docs/reference/commands.md"
 INTRODUCTION = """\

@@ -11,7 +11,7 @@ import trio
 
 from sheepfs import __version__
 from sheepfs.core.errors import UsageError
-from sheepfs.http_service import (
+from sheepfs.monitoring.http_service import (
     add_endpoint_options,
     find_endpoint,
     run_service,
@@ -19,14 +19,14 @@ from sheepfs.http_service import (
     stop_signals,
 )
 from sheepfs.monitoring.logs import add_log_options, fields
-from sheepfs.service import (
+from sheepfs.runtime.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
     notify,
     run_program,
 )
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 
 log = logging.getLogger(__name__)
 
@@ -106,8 +106,8 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _check(args: argparse.Namespace) -> None:
     """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
-    from sheepfs.api.ebs.settings import check_name
-    from sheepfs.api.mounts import check_mount
+    from sheepfs.admin.base.mounts import check_mount
+    from sheepfs.admin.platforms.ebs.settings import check_name
 
     find_endpoint(args)
     try:
@@ -124,9 +124,9 @@ async def _main(args: argparse.Namespace) -> None:
     from ebs.api import Api
     from ebs.http_server import application
     from ebs.resources import Service
-    from sheepfs.api.ebs.settings import agree
-    from sheepfs.api.ebs.snapshot_upload import PROGRAM
-    from sheepfs.api.session import open_cluster
+    from sheepfs.admin.base.session import open_cluster
+    from sheepfs.admin.platforms.ebs.settings import agree
+    from sheepfs.admin.platforms.ebs.snapshot_upload import PROGRAM
     from sheepfs.monitoring.exporter import Exporter
 
     with plain_errors(), stop_signals(log) as stopped:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ebs.api_errors import from_sheepfs
-from sheepfs.api.ebs.access_keys import KeyCache
-from sheepfs.api.ebs.records import KeyRecord
+from sheepfs.admin.platforms.ebs.access_keys import KeyCache
+from sheepfs.admin.platforms.ebs.records import KeyRecord
 from sheepfs.core.errors import UnreachableError
 
 

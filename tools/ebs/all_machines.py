@@ -8,7 +8,7 @@ import trio
 
 from ebs.api_errors import ApiError, from_sheepfs, unsupported
 from ebs.local_machines import LocalMachines
-from sheepfs.api.ebs.instances import InstanceRegistry, RefusedByHostError
+from sheepfs.admin.platforms.ebs.instances import InstanceRegistry, RefusedByHostError
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.records import RequestRecord
 

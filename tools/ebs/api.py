@@ -26,11 +26,11 @@ from ebs.model import Model, load
 from ebs.query import parse_form, serialize, serialize_sts
 from ebs.resources import Call, Service
 from ebs.signature import Claim, Request, claim_of, verify
-from sheepfs.api import audit
+from sheepfs.admin.base import audit
 from sheepfs.core.errors import SheepError
 from sheepfs.monitoring.exposition import family, labels
 from sheepfs.monitoring.logs import fields
-from sheepfs.tasks import first_error
+from sheepfs.runtime.tasks import first_error
 
 log = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from ebs.resources import Call, Service, description, tags_of
 from ebs.snapshot_actions import begin_once
 from ebs.tags import specified
 from ebs.volume_actions import check_encryption
-from sheepfs.api.ebs import provisioning
-from sheepfs.api.ebs.records import SnapshotFacts, with_facts
-from sheepfs.api.ebs.regions import find_region
-from sheepfs.api.ebs.snapshot_pull import last_copy
+from sheepfs.admin.platforms.ebs import provisioning
+from sheepfs.admin.platforms.ebs.records import SnapshotFacts, with_facts
+from sheepfs.admin.platforms.ebs.regions import find_region
+from sheepfs.admin.platforms.ebs.snapshot_pull import last_copy
 
 
 async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:

@@ -15,9 +15,9 @@ from ebs.api_errors import ApiError, invalid, unsupported
 from ebs.resources import GIB, Call, Service, gib, no_snapshot
 from ebs.snapshot_actions import begin_once
 from ebs.tags import check_tags, limited
-from sheepfs.api.ebs.changed_blocks import allocated_blocks, changed_blocks, read_block
-from sheepfs.api.ebs.pending_snapshots import BLOCK
-from sheepfs.api.ebs.records import PendingFacts, SnapshotFacts, with_facts
+from sheepfs.admin.platforms.ebs.changed_blocks import allocated_blocks, changed_blocks, read_block
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK
+from sheepfs.admin.platforms.ebs.records import PendingFacts, SnapshotFacts, with_facts
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import MAX_VDI_SIZE

@@ -23,7 +23,7 @@ from starlette.websockets import WebSocketClose
 from ebs.api import Api
 from ebs.api_errors import ApiError, Reply
 from ebs.signature import Request, is_block
-from sheepfs.api.ebs.pending_snapshots import BLOCK
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK
 
 MOST_BYTES = 64 << 10
 """Largest request body, except for blocks."""

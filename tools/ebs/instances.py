@@ -12,8 +12,8 @@ from ebs.local_machines import no_instance
 from ebs.qemu_machine import check_device
 from ebs.resources import Call, EbsVolume, Service, VolumeAttachment, choose
 from ebs.volume_actions import attachment, check_free, in_use
-from sheepfs.api.attachments import force_detach, lock_revision
-from sheepfs.api.ebs.records import InstanceRecord
+from sheepfs.admin.disks.attachments import force_detach, lock_revision
+from sheepfs.admin.platforms.ebs.records import InstanceRecord
 from sheepfs.core.ebs_ids import VOLUME
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.quoting import command

@@ -29,8 +29,8 @@ from ebs.qemu_machine import (
     ident_of,
     name_with,
 )
-from sheepfs.api.hypervisor.qmp import MonitorError, QemuError
-from sheepfs.api.hypervisor.virsh import run_virsh
+from sheepfs.admin.hypervisor.qmp import MonitorError, QemuError
+from sheepfs.admin.hypervisor.virsh import run_virsh
 
 ANSWER_S = 20.0
 ADD_CONTROLLER = "<controller type='scsi' model='virtio-scsi'/>"

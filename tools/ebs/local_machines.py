@@ -17,13 +17,13 @@ import trio
 from ebs.api_errors import ApiError
 from ebs.libvirt import Domain, look
 from ebs.qemu_machine import QemuMachine
-from sheepfs.api.attachments import attached_vdi
-from sheepfs.api.ebs.records import InstanceRecord, VolumeFacts, facts_of
-from sheepfs.api.hypervisor.qmp import MonitorError, QemuError, SilentError, connected
+from sheepfs.admin.disks.attachments import attached_vdi
+from sheepfs.admin.hypervisor.qmp import MonitorError, QemuError, SilentError, connected
+from sheepfs.admin.platforms.ebs.records import InstanceRecord, VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.names import split_name
-from sheepfs.tasks import sleep_about
+from sheepfs.runtime.tasks import sleep_about
 
 if TYPE_CHECKING:
     from sheepfs.metadata.catalog import Catalog

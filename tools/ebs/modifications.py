@@ -11,9 +11,9 @@ from ebs import performance
 from ebs.api_errors import ApiError
 from ebs.resources import Call, Service, gib, no_volume
 from ebs.volume_actions import listed, wanted_facts, wanted_size
-from sheepfs.api import vdis
-from sheepfs.api.attributes import edit_attributes
-from sheepfs.api.ebs.records import VolumeFacts, facts_of, with_facts
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.disks.attributes import edit_attributes
+from sheepfs.admin.platforms.ebs.records import VolumeFacts, facts_of, with_facts
 
 FILTERS = {
     "modification-state": "ModificationState",

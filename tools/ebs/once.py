@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from ebs.api_errors import from_sheepfs
 from ebs.resources import Call, Service
-from sheepfs.api.ebs import client_tokens
-from sheepfs.api.ebs.client_tokens import ClientToken, TokenReusedError
+from sheepfs.admin.platforms.ebs import client_tokens
+from sheepfs.admin.platforms.ebs.client_tokens import ClientToken, TokenReusedError
 
 _T = TypeVar("_T")
 

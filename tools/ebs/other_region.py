@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 import trio
 
 from ebs.api_errors import ApiError
-from sheepfs.api.ebs.records import RegionRecord
-from sheepfs.api.ebs.snapshot_pull import Source, SourceBlock
+from sheepfs.admin.platforms.ebs.records import RegionRecord
+from sheepfs.admin.platforms.ebs.snapshot_pull import Source, SourceBlock
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.quoting import quoted
 

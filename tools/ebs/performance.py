@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ebs.api_errors import ApiError, invalid, missing
-from sheepfs.api.ebs.records import VolumeFacts
+from sheepfs.admin.platforms.ebs.records import VolumeFacts
 
 MOST_IOPS = 256_000
 MOST_THROUGHPUT = 2_000

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from ebs.api_errors import ApiError
 from ebs.other_region import reach
-from sheepfs.api.ebs.pending_snapshots import PendingSnapshots
-from sheepfs.api.ebs.snapshot_pull import SnapshotPulls
+from sheepfs.admin.platforms.ebs.pending_snapshots import PendingSnapshots
+from sheepfs.admin.platforms.ebs.snapshot_pull import SnapshotPulls
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import trio
 
 from ebs.api_errors import ApiError, invalid
-from sheepfs.api.hypervisor.qmp import Monitor, QemuError
+from sheepfs.admin.hypervisor.qmp import Monitor, QemuError
 from sheepfs.core.ebs_ids import VOLUME, VOLUME_LENGTH, is_id
 from sheepfs.core.errors import UsageError
 

@@ -10,8 +10,8 @@ from ebs.api_errors import ApiError
 from ebs.filters import page
 from ebs.resources import Call, EbsVolume, Service, choose, description_or, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
-from sheepfs.api import disks, trash
-from sheepfs.api.ebs.records import VolumeFacts, facts_of
+from sheepfs.admin.disks import steps, trash
+from sheepfs.admin.platforms.ebs.records import VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.names import snapshot_file
@@ -30,7 +30,7 @@ async def _deleted(service: Service, kind: type[VdiRecord | SnapshotRecord]) -> 
         item = each.record
         if each.rollback_of:
             continue  # Restoring it would change a volume, which no EBS client expects.
-        if not disks.lives_on(item) and bool(item.tag) == (kind is SnapshotRecord):
+        if not steps.lives_on(item) and bool(item.tag) == (kind is SnapshotRecord):
             try:
                 found.append(_Deleted(item, kind.decode(item.record.encode())))
             except ProtocolError:

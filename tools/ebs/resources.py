@@ -14,11 +14,13 @@ from ebs.filters import Resource, page, select
 from ebs.local_machines import LocalMachines
 from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
-from sheepfs.api import vdis
-from sheepfs.api.attachments import users, wait_released
-from sheepfs.api.client import Client
-from sheepfs.api.ebs.pending_snapshots import PendingSnapshots
-from sheepfs.api.ebs.records import (
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.mounts import wait_visible
+from sheepfs.admin.base.records import SnapshotInfo, VdiInfo
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.disks.attachments import users, wait_released
+from sheepfs.admin.platforms.ebs.pending_snapshots import PendingSnapshots
+from sheepfs.admin.platforms.ebs.records import (
     PENDING,
     EbsSettings,
     SnapshotFacts,
@@ -26,9 +28,7 @@ from sheepfs.api.ebs.records import (
     facts_of,
     tags_among,
 )
-from sheepfs.api.ebs.snapshot_cache import Images
-from sheepfs.api.mounts import wait_visible
-from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.admin.platforms.ebs.snapshot_cache import Images
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord

@@ -14,12 +14,12 @@ from ebs.local_machines import no_instance
 from ebs.once import make_once
 from ebs.resources import Call, Service, choose, description, gib, no_snapshot, tags_of
 from ebs.tags import limited, specified
-from sheepfs.api import snapshots
-from sheepfs.api.attributes import edit_attributes
-from sheepfs.api.ebs import provisioning
-from sheepfs.api.ebs.pending_snapshots import BLOCK, Pending
-from sheepfs.api.ebs.records import SnapshotFacts, facts_of, tags_among, with_facts
-from sheepfs.api.records import SnapshotInfo
+from sheepfs.admin.base.records import SnapshotInfo
+from sheepfs.admin.disks import snapshots
+from sheepfs.admin.disks.attributes import edit_attributes
+from sheepfs.admin.platforms.ebs import provisioning
+from sheepfs.admin.platforms.ebs.pending_snapshots import BLOCK, Pending
+from sheepfs.admin.platforms.ebs.records import SnapshotFacts, facts_of, tags_among, with_facts
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
 

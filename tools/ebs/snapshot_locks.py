@@ -7,10 +7,10 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
 from ebs.resources import Call, Service, choose, no_snapshot
-from sheepfs.api.ebs.provisioning import set_lock
+from sheepfs.admin.platforms.ebs.provisioning import set_lock
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
-from sheepfs.units import MAX_DURATION_S
+from sheepfs.runtime.units import MAX_DURATION_S
 
 FILTERS = {"lock-state": "LockState"}
 DAY_S, HOUR_S = 86400, 3600

@@ -6,7 +6,7 @@ from typing import Any
 
 from ebs.resources import Call, EbsVolume, Service
 from ebs.volume_actions import describe, listed
-from sheepfs.api.ebs.vdi_status import is_writable, statuses
+from sheepfs.admin.platforms.ebs.vdi_status import is_writable, statuses
 from sheepfs.core.clustermap import ClusterMap
 
 FILTERS = {

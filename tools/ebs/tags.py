@@ -7,8 +7,8 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
 from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
-from sheepfs.api.attributes import edit_attributes
-from sheepfs.api.ebs.records import tags_among
+from sheepfs.admin.disks.attributes import edit_attributes
+from sheepfs.admin.platforms.ebs.records import tags_among
 from sheepfs.core.ebs_ids import VOLUME, kind_of
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import INTERNAL

@@ -22,9 +22,9 @@ from ebs.resources import (
     volume_tags,
 )
 from ebs.tags import COPIES, specified
-from sheepfs.api import vdis
-from sheepfs.api.ebs import provisioning
-from sheepfs.api.ebs.records import VolumeFacts, with_facts
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.platforms.ebs import provisioning
+from sheepfs.admin.platforms.ebs.records import VolumeFacts, with_facts
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ebs.api_errors import ApiError
-from sheepfs.api.ebs.snapshot_upload import NotPendingError, SnapshotUploads, WriterTurn
+from sheepfs.admin.platforms.ebs.snapshot_upload import NotPendingError, SnapshotUploads, WriterTurn
 
 
 class WriterTurns(SnapshotUploads):

@@ -22,7 +22,7 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.service import find_cluster, find_identity, run_program
+from sheepfs.runtime.service import find_cluster, find_identity, run_program
 
 
 def _blame_certificate() -> None:
@@ -72,8 +72,8 @@ def _run(arguments: argparse.Namespace) -> int:
     from sheepctl.json_errors import WatchedOutput, print_error, streams_data
     from sheepctl.output import complain, say
     from sheepctl.progress_bar import HIDDEN, progress
-    from sheepfs.feedback import SHOW_NOTE, SHOW_PROGRESS
-    from sheepfs.tasks import first_error, notes_of
+    from sheepfs.runtime.feedback import SHOW_NOTE, SHOW_PROGRESS
+    from sheepfs.runtime.tasks import first_error, notes_of
 
     logging.basicConfig(level=logging.CRITICAL)
     HIDDEN.set(arguments.json)

@@ -8,9 +8,9 @@ from itertools import groupby
 from typing import NamedTuple
 
 from sheepctl.output import print_facts, print_verdict
-from sheepfs.api.checks.codes import ABSENCES, DOWN, OUTAGE_CAUSES
-from sheepfs.api.health import Finding, Health
-from sheepfs.api.text import moment
+from sheepfs.admin.base.codes import ABSENCES, DOWN, OUTAGE_CAUSES
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.health.health import Finding, Health
 
 MOST_OF_A_CODE = 10
 """So that a hundred stalled disks do not push their cause off the screen."""

@@ -21,7 +21,7 @@ import trio
 _Result = TypeVar("_Result")
 _CLIENT = tuple(
     f"sheepfs.{name}"
-    for name in ("cluster", "volume", "replication", "net", "metadata", "api.transfer.access")
+    for name in ("cluster", "volume", "replication", "net", "metadata", "admin.transfer.access")
 )
 
 

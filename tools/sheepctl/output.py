@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from sheepctl.wrapping import wrap
-from sheepfs.api.text import message, printable
+from sheepfs.admin.base.text import message, printable
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.host_settings import BYTE_ORDER_MARK
-from sheepfs.units import format_size
+from sheepfs.runtime.host_settings import BYTE_ORDER_MARK
+from sheepfs.runtime.units import format_size
 
 COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "failed": "red", "active": "green"}
 _COLUMN_GAP = 3

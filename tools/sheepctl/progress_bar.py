@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-from sheepfs.api.text import printable
-from sheepfs.feedback import Moved
+from sheepfs.admin.base.text import printable
+from sheepfs.runtime.feedback import Moved
 
 AFTER_S = 1.0
 HIDDEN = ContextVar("HIDDEN", default=False)

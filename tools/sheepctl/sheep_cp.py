@@ -20,11 +20,11 @@ from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
 from sheepctl import progress_bar
-from sheepfs.api.transfer import file_copy
+from sheepfs.admin.transfer import file_copy
 from sheepfs.core.names import split_name
 from sheepfs.core.quoting import printable, quoted
-from sheepfs.feedback import SHOW_PROGRESS
-from sheepfs.service import add_version
+from sheepfs.runtime.feedback import SHOW_PROGRESS
+from sheepfs.runtime.service import add_version
 
 _PRESERVE = ("mode", "ownership", "timestamps", "links", "context", "xattr", "all")
 _BY_DEFAULT = "mode,ownership,timestamps"

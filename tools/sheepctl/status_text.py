@@ -12,12 +12,12 @@ from collections.abc import Iterator, Sequence
 
 from sheepctl.findings import print_health
 from sheepctl.output import or_dash, print_facts, print_table, size_or_dash, table_width
-from sheepfs.api.checks.finding import some
-from sheepfs.api.checks.verdict import Health
-from sheepfs.api.health import ClusterStatus
-from sheepfs.api.nodes import NodeStatus
-from sheepfs.api.schedules.status import Report
-from sheepfs.units import format_size
+from sheepfs.admin.backup.schedules.status import Report
+from sheepfs.admin.base.finding import some
+from sheepfs.admin.health.checks.verdict import Health
+from sheepfs.admin.health.health import ClusterStatus
+from sheepfs.admin.nodes.nodes import NodeStatus
+from sheepfs.runtime.units import format_size
 
 WIDTH = 100
 _OPTIONAL_COLUMNS = ("CLASS", "RACK", "ADDRESS", ">OBJECTS")

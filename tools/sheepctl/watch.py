@@ -10,7 +10,7 @@ import trio
 
 from sheepctl.output import complain
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.tasks import first_error
+from sheepfs.runtime.tasks import first_error
 
 CLEAR = "\x1b[H\x1b[2J\x1b[3J"
 Shown = TypeVar("Shown")

@@ -15,7 +15,7 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_vdi_name
 from sheepfs.core.quoting import message
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
-from sheepfs.service import add_cluster_options, add_version, notify, run_program
+from sheepfs.runtime.service import add_cluster_options, add_version, notify, run_program
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _serve(args: argparse.Namespace) -> None:
     # Imported late: --help needs none of it.
-    from sheepfs.api.mounts import check_mount, real_path
+    from sheepfs.admin.base.mounts import check_mount, real_path
     from sheepfs_csi.backend import connect
     from sheepfs_csi.server import serving
 

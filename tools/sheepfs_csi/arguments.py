@@ -11,12 +11,13 @@ from pathlib import Path
 
 from grpc import StatusCode
 
-from sheepfs.api import disk_classes, disks
-from sheepfs.api.platform_volumes import Order
+from sheepfs.admin.disks import steps
+from sheepfs.admin.nodes import disk_classes
+from sheepfs.admin.platforms.platform_volumes import Order
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.core.names import check_copies
-from sheepfs.units import parse_count
+from sheepfs.runtime.units import parse_count
 from sheepfs_csi.filesystems import DEFAULT_FILESYSTEM, FILESYSTEMS
 from sheepfs_csi.messages import AccessMode, Message
 from sheepfs_csi.status import CallError
@@ -93,8 +94,8 @@ def order_of(parameters: Mapping[str, str]) -> Order:
     copies = parse_count(parameters["copies"], "copies") if "copies" in parameters else None
     if copies is not None:
         check_copies(copies)
-    iops = disks.read_iops(parameters.get("iops", "unlimited"))
-    bandwidth = disks.read_bandwidth(parameters.get("bandwidth", "unlimited"))
+    iops = steps.read_iops(parameters.get("iops", "unlimited"))
+    bandwidth = steps.read_bandwidth(parameters.get("bandwidth", "unlimited"))
     if (device_class := parameters.get("class")) is not None:
         disk_classes.parse_class(device_class)
     return Order(copies, iops, bandwidth, device_class=device_class)

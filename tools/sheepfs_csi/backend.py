@@ -11,8 +11,8 @@ from typing import Concatenate, ParamSpec, TypeVar
 import trio
 from grpc import StatusCode
 
-from sheepfs.api.client import Client
-from sheepfs.api.connection import connect_async
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.connection import connect_async
 from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.core.errors import UnreachableError
 from sheepfs_csi.status import CallError

@@ -8,8 +8,9 @@ from dataclasses import replace
 
 from grpc import StatusCode
 
-from sheepfs.api import platform_volumes, snapshots, vdis
-from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.admin.base.records import SnapshotInfo, VdiInfo
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.platforms import platform_volumes
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs_csi.arguments import (
     DEFAULT_BYTES,

@@ -8,7 +8,7 @@ from pathlib import Path
 from grpc import StatusCode
 
 from sheepfs import __version__
-from sheepfs.api.mounts import check_mount
+from sheepfs.admin.base.mounts import check_mount
 from sheepfs.core.errors import UsageError
 from sheepfs.monitoring.logs import fields
 from sheepfs_csi.messages import CONTROLLER_SERVICE, ONLINE_EXPANSION, Message, Reply

@@ -11,7 +11,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from sheepfs.mountinfo import Mount, at, read
+from sheepfs.runtime.mountinfo import Mount, at, read
 
 __all__ = ["Mount", "at", "bind", "read", "remove"]
 

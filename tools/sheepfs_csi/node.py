@@ -20,8 +20,9 @@ from pathlib import Path
 
 from grpc import StatusCode
 
-from sheepfs.api import platform_volumes, vdis
-from sheepfs.api.records import VdiInfo
+from sheepfs.admin.base.records import VdiInfo
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.platforms import platform_volumes
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs_csi import filesystems, loop_devices, mount_table
 from sheepfs_csi.arguments import Access, absolute_path, access_of, require, size_range

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from grpc import StatusCode
 
-from sheepfs.api.platform_volumes import TooLargeError
+from sheepfs.admin.platforms.platform_volumes import TooLargeError
 from sheepfs.core.errors import ErrorCode, SheepError
 
 

@@ -18,11 +18,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import compress
 
-from sheepfs import buffers, kernels
+from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.runs import ranges
 from sheepfs.kernels.block_reads import are_good
 from sheepfs.kernels.block_writes import digests_of
+from sheepfs.runtime import buffers
 from storaged.store import huge_pages
 from storaged.store.rows import HEADROOM, Extract, Table
 from storaged.store.segments import lookup

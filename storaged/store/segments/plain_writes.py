@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeAlias
 
-from sheepfs import buffers, kernels
+from sheepfs import kernels
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -24,6 +24,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels import block_writes
+from sheepfs.runtime import buffers
 from storaged.store.rows import NOTHING, SHELF
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.draft import Draft

@@ -6,7 +6,7 @@ import os
 from typing import NamedTuple
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.host_settings import preallocation_bytes
+from sheepfs.runtime.host_settings import preallocation_bytes
 from storaged.store.memory import most_cache_bytes
 
 PREALLOCATE = "SHEEPFS_PREALLOCATE_MIB"

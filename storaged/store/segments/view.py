@@ -18,12 +18,12 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import chain
 
-from sheepfs import syscalls
 from sheepfs.core import segment_view as layout
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.segment_view import BUSY, BUSY_SIZE, ENTRY, PLACED_SIZE, WAYS, positions_in
 from sheepfs.kernels.node_commits import ViewLease
+from sheepfs.runtime import syscalls
 from storaged.store.segments.cache import ColdError
 from storaged.store.segments.keys import KEY, RECORD
 from storaged.store.segments.lookup import slots_in

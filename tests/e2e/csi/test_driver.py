@@ -29,7 +29,8 @@ from e2e.csi.host import (
 )
 from e2e.soak import gate_cases, in_soak, slow
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api import platform_volumes, snapshots, vdis
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.platforms import platform_volumes
 from sheepfs_csi import filesystems, loop_devices, mount_table
 from sheepfs_csi.controller import Controller
 from sheepfs_csi.messages import classes_of

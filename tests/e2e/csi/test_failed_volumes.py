@@ -11,7 +11,7 @@ import pytest
 from e2e.csi.host import BLOCK, EXT4, FOLDER, WAIT_S, XFS, start_of, unmount, write
 from e2e.soak import gate_cases, slow
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api import vdis
+from sheepfs.admin.disks import vdis
 from sheepfs_csi import filesystems, loop_devices
 
 pytestmark = slow

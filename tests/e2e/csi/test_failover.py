@@ -3,7 +3,7 @@
 from e2e.csi.host import FOLDER, SHARED_BLOCK, WAIT_S, start_of, write
 from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
-from sheepfs.api import vdis
+from sheepfs.admin.disks import vdis
 
 pytestmark = in_soak
 

@@ -6,8 +6,11 @@ from random import Random
 
 import trio
 
-from sheepfs.api import adoption, damage, health, losses, nodes, restored_metadata, vdis
-from sheepfs.api.client import Client
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.health import health
+from sheepfs.admin.nodes import nodes
+from sheepfs.admin.repair import adoption, damage, losses, restored_metadata
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sim.disasters import product

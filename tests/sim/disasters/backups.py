@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from sheepfs.api.backups import points, reading, targets
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import Client
-from sheepfs.api.schedules import manage, running
+from sheepfs.admin.backup.schedules import manage, running
+from sheepfs.admin.backup.targets import points, reading, targets
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import Client
 from sim.disasters import product
 from sim.disasters.ledger import Stamp, check_owner, stamps_in
 from sim.disasters.site import DisasterSite

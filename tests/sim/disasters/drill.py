@@ -11,8 +11,10 @@ from unittest.mock import patch
 import trio
 
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.api import restored_metadata, session, snapshots, vdis
-from sheepfs.api.analysis.loss_assessment import waiting_groups
+from sheepfs.admin.base import session
+from sheepfs.admin.disks import snapshots, vdis
+from sheepfs.admin.nodes.loss_assessment import waiting_groups
+from sheepfs.admin.repair import restored_metadata
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.geometry import map_object
 from sim.backup_dates import simulated_dates

@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from sheepfs.api.client import open_client
-from sheepfs.api.session import Address, Session
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.session import Address, Session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.metadata_export import Export

@@ -15,7 +15,7 @@ from fakes.memory_etcd import Saved
 from sheepfs.core.errors import SheepError
 from sheepfs.core.metadata_export import Export
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from sim.disasters.etcds import EtcdCluster, Member, RoamingClient
 from sim.hosts import ETCD_MEMBERS, Drive, Host, Layout, Program, Site
 from sim.machine import HOST

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.api import vdis
-from sheepfs.api.client import Client
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import vdis
 from sheepfs.recovery import admission
 from sim.disasters import product
 from sim.disasters.drill import at_work

@@ -10,11 +10,11 @@ from random import Random
 
 import trio
 
-from sheepfs.api import snapshots, vdis
-from sheepfs.api.client import Client
-from sheepfs.callbacks import read_bytes
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.disks import snapshots, vdis
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.runtime.callbacks import read_bytes
 from sim.disasters import product
 from sim.disasters.ledger import OBJECTS, Ledger, Stamp, check_owner, disk_called, stamps_in
 from sim.disasters.site import DisasterSite

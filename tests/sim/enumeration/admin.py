@@ -14,11 +14,11 @@ import pytest
 import trio
 
 from sheepctl.commandline.parser import build_parser, parse
-from sheepfs.api import session
+from sheepfs.admin.base import session
 from sheepfs.cluster import connecting
 from sheepfs.core.errors import SheepError
 from sheepfs.net.transport import TCP
-from sheepfs.tasks import plain_errors
+from sheepfs.runtime.tasks import plain_errors
 from sim.machine import HOST
 from sim.world import CLUSTER, World
 

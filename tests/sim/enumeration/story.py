@@ -14,12 +14,12 @@ import trio
 
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
-from sheepfs.api.cold_pools import create_pool
+from sheepfs.admin.cold.pools import create_pool
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.metadata.transfer import export_metadata
 from sheepfs.recovery.procedure import import_metadata
-from sheepfs.tasks import gather, plain_errors
+from sheepfs.runtime.tasks import gather, plain_errors
 from sim import scenario
 from sim.directories import copy_of
 from sim.enumeration import layout, oracle

@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 import trio
 
-from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.runtime.callbacks import completion
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.scale.etcd import ETCD, LargeServer, MeteredEtcd

@@ -12,10 +12,10 @@ import trio
 
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api.alerts.conditions import of_health
-from sheepfs.api.health import get_health
-from sheepfs.api.services.health_metrics import health_metrics
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.alerts.conditions import of_health
+from sheepfs.admin.health.health import get_health
+from sheepfs.admin.services.health_metrics import health_metrics
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.node_status import NodeReport, stalled_disk

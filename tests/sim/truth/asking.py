@@ -21,8 +21,8 @@ from trio.testing import MockClock
 
 from fakes.drive import answer
 from fakes.memory_etcd import FakeEtcd
-from sheepfs.api.health import Health, get_health
-from sheepfs.api.session import Session
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.health.health import Health, get_health
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.node_status import NO_ANSWER, REFUSED

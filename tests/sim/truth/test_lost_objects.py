@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from e2e.soak import in_soak
-from sheepfs.api import health
+from sheepfs.admin.health import health
 from sheepfs.core.geometry import is_map_object
 from sim.disasters import product
 from sim.truth.story import tell

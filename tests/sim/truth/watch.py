@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
-from sheepfs.api.health import Health
+from sheepfs.admin.health.health import Health
 from sheepfs.cluster import attachments
 from sheepfs.core.records import HolderRecord, SnapshotRecord
 from sim.kernel import SimMount

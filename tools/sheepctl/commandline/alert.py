@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag, seconds
 from sheepfs.core.addresses import socket_address
-from sheepfs.service import argument_type
+from sheepfs.runtime.service import argument_type
 
 RECEIVERS = existing("alert list --names")
 CODE = Argument("code", metavar="CODE", help="the finding's code, such as node-down")

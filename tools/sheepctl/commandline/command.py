@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from sheepctl.commandline.command_parser import CommandParser
 from sheepfs.core.errors import UsageError
 from sheepfs.core.pools import ANY, DEVICE_CLASSES
-from sheepfs.service import (
+from sheepfs.runtime.service import (
     add_cluster_options,
     added_in,
     argument_type,
@@ -125,7 +125,7 @@ def seconds(minimum: float) -> Callable[[str], float]:
     """Return an argparse type for a time in seconds."""
 
     def parse(text: str) -> float:
-        from sheepfs.units import parse_duration
+        from sheepfs.runtime.units import parse_duration
 
         found = parse_duration(text, "time", unit="s")
         if not minimum <= found <= 86400:
@@ -139,7 +139,7 @@ def duration_in(unit: str) -> Callable[[str], float]:
     """Return an argparse type for a time in `unit` (`ms`, `s`, `d`), unless another is typed."""
 
     def parse(text: str) -> float:
-        from sheepfs.units import parse_duration
+        from sheepfs.runtime.units import parse_duration
 
         return round(parse_duration(text, "time", unit) / parse_duration("1", unit=unit), 9)
 
@@ -148,7 +148,7 @@ def duration_in(unit: str) -> Callable[[str], float]:
 
 @argument_type
 def _integer(text: str) -> int:
-    from sheepfs.units import MAX_INTEGER, parse_count
+    from sheepfs.runtime.units import MAX_INTEGER, parse_count
 
     # The command knows the range, and says it.
     return parse_count(text, least=-MAX_INTEGER)

@@ -12,7 +12,7 @@ from textwrap import fill, indent
 from typing import Any, NoReturn
 
 from sheepfs.core.quoting import excerpt
-from sheepfs.service import Parser
+from sheepfs.runtime.service import Parser
 
 WIDTH = 79
 """Columns of a list of commands."""

@@ -6,7 +6,7 @@ from argparse import SUPPRESS
 from pathlib import Path
 
 from sheepctl.commandline.command import Argument, Command, files, flag
-from sheepfs.service import argument_type
+from sheepfs.runtime.service import argument_type
 
 
 @argument_type
@@ -18,7 +18,7 @@ def _rack(text: str) -> str:
 
 @argument_type
 def _network(text: str) -> str:
-    from sheepfs.storage_network import check_network
+    from sheepfs.runtime.storage_network import check_network
 
     return check_network(text)
 

@@ -42,7 +42,7 @@ from sheepctl.commandline import (
 )
 from sheepctl.commandline.command import where
 from sheepctl.commandline.command_parser import CommandParser
-from sheepfs.service import add_version
+from sheepfs.runtime.service import add_version
 
 AREAS = (
     *(quickstart, status, cluster, join, leave, host, drive, node, scrub, top, events),

@@ -13,7 +13,7 @@ from sheepctl.commandline.command import (
     flag,
 )
 from sheepfs.core.addresses import socket_address
-from sheepfs.service import argument_type
+from sheepfs.runtime.service import argument_type
 
 NAME = Argument("name", metavar="NAME", completer=existing("schedule list --names"))
 KEEP = {

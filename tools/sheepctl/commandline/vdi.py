@@ -16,7 +16,7 @@ from sheepctl.commandline.command import (
 )
 from sheepctl.commandline.vdi_transfer import COMMANDS, COPIES
 from sheepfs.core.pools import ANY, DEVICE_CLASSES
-from sheepfs.service import argument_type, parse_mode
+from sheepfs.runtime.service import argument_type, parse_mode
 
 EXACT = flag("--exact", "names are exact: never add .raw", generation=1)
 NAMING = (

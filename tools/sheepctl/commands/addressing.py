@@ -5,14 +5,14 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Iterable
 
-from sheepfs.api import image_disks, snapshots, vdis
-from sheepfs.api.client import Client
-from sheepfs.api.names import check_snapshot_names, find_either, find_id
-from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.vdis import Ref
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.names import check_snapshot_names, find_either, find_id
+from sheepfs.admin.base.records import SnapshotInfo, VdiInfo
+from sheepfs.admin.disks import image_disks, snapshots, vdis
+from sheepfs.admin.disks.vdis import Ref
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import full_name
-from sheepfs.units import parse_count
+from sheepfs.runtime.units import parse_count
 
 
 def literal(arguments: Namespace, text: str) -> Ref | None:

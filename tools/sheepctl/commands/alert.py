@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.output import answer, print_json, print_table, read_secret, say
-from sheepfs.api import mutes
-from sheepfs.api.alerts import receivers, status
-from sheepfs.api.alerts.ledger import Alert
-from sheepfs.api.alerts.receivers import Receiver
-from sheepfs.api.checks.finding import some
-from sheepfs.api.client import open_client
-from sheepfs.api.text import moment, printable
-from sheepfs.units import parse_duration
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.finding import some
+from sheepfs.admin.base.text import moment, printable
+from sheepfs.admin.health import mutes
+from sheepfs.admin.health.alerts import receivers, status
+from sheepfs.admin.health.alerts.ledger import Alert
+from sheepfs.admin.health.alerts.receivers import Receiver
+from sheepfs.runtime.units import parse_duration
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ async def alert_test(arguments: Namespace) -> int:
 
 async def alert_mute(arguments: Namespace) -> int:
     # Imported late: the other commands need none of the checks.
-    from sheepfs.api.health import get_health
+    from sheepfs.admin.health.health import get_health
 
     for_s = parse_duration(arguments.duration, "time")
     async with open_client(arguments) as client:
@@ -155,10 +155,10 @@ def _say_mute(mute: mutes.Mute) -> str:
 
 async def alert_serve(arguments: Namespace) -> int:
     # Imported late: the other commands need none of it.
-    from sheepfs.api.services.alerter import serve
-    from sheepfs.http_service import stop_signals
+    from sheepfs.admin.services.alerter import serve
+    from sheepfs.monitoring.http_service import stop_signals
     from sheepfs.monitoring.logs import log_to_stderr
-    from sheepfs.service import notify
+    from sheepfs.runtime.service import notify
 
     log_to_stderr("json" if arguments.json else "text", "debug" if arguments.verbose else "info")
     directory = arguments.state_directory or os.environ.get("STATE_DIRECTORY")

@@ -15,9 +15,8 @@ from sheepctl.commands.backup_mount import mount_and_wait
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.interrupts import interruptible
 from sheepctl.output import answer, complain, print_json, print_list
-from sheepfs import poller
-from sheepfs.api import clocks, snapshots
-from sheepfs.api.backups import (
+from sheepfs.admin.backup.schedules import manual, offsite
+from sheepfs.admin.backup.targets import (
     catalogue,
     choosing,
     last_points,
@@ -30,22 +29,24 @@ from sheepfs.api.backups import (
     targets,
     verifying,
 )
-from sheepfs.api.backups.obstacles import how_to_name
-from sheepfs.api.backups.points import Point
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DamagedError, S3Access
-from sheepfs.api.backups.target_clock import ClockError
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.schedules import manual, offsite
-from sheepfs.api.text import command, moment, printable
-from sheepfs.api.vms import single_disks
+from sheepfs.admin.backup.targets.obstacles import how_to_name
+from sheepfs.admin.backup.targets.points import Point
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.backup.targets.store import DamagedError, S3Access
+from sheepfs.admin.backup.targets.target_clock import ClockError
+from sheepfs.admin.backup.vms import single_disks
+from sheepfs.admin.base import clocks
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.records import SnapshotInfo
+from sheepfs.admin.base.text import command, moment, printable
+from sheepfs.admin.disks import snapshots
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
-from sheepfs.feedback import note
-from sheepfs.service import keep_freed_memory, share_one_heap
-from sheepfs.units import format_size, parse_since
+from sheepfs.runtime import poller
+from sheepfs.runtime.feedback import note
+from sheepfs.runtime.service import keep_freed_memory, share_one_heap
+from sheepfs.runtime.units import format_size, parse_since
 
 _Item = TypeVar("_Item")
 _SIDE_MARKS = {sides.GIVEN_UP: "given up", sides.UNDECIDED: "undecided"}

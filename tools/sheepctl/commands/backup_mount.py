@@ -15,12 +15,12 @@ from importlib.util import find_spec
 import trio
 
 from sheepctl.output import print_json, say
-from sheepfs.api.backups.repository import Repository
-from sheepfs.api.text import printable
+from sheepfs.admin.backup.targets.repository import Repository
+from sheepfs.admin.base.text import printable
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.feedback import SHOW_NOTE, note
-from sheepfs.service import notify
-from sheepfs.units import parse_size
+from sheepfs.runtime.feedback import SHOW_NOTE, note
+from sheepfs.runtime.service import notify
+from sheepfs.runtime.units import parse_size
 
 _LEAST_CACHE_BYTES = 32 << 20
 _REPEAT_NOTES_AFTER_S = 60.0
@@ -39,7 +39,7 @@ async def mount_and_wait(arguments: Namespace, repository: Repository) -> None:
     # Debian's package sheepctl can be installed without FUSE.
     if not find_spec("pyfuse3"):
         raise SheepError("mounting needs pyfuse3: install the package sheepfs, too")
-    from sheepfs.api.backups.mounting import mounted
+    from sheepfs.admin.backup.targets.mounting import mounted
 
     SHOW_NOTE.set(_Notes().say)
     async with mounted(

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from sheepctl.commands.ebs_region import read_certificates
 from sheepctl.output import answer, print_list, read_secret
-from sheepfs.api.backups import targets
-from sheepfs.api.backups.store import S3Access
-from sheepfs.api.client import open_client
+from sheepfs.admin.backup.targets import targets
+from sheepfs.admin.backup.targets.store import S3Access
+from sheepfs.admin.base.client import open_client
 from sheepfs.core.errors import UsageError
 
 

@@ -22,17 +22,17 @@ from sheepctl.output import (
 )
 from sheepctl.status_text import print_status
 from sheepctl.watch import watch
-from sheepfs.api.analysis.cluster_check import CheckFindings
-from sheepfs.api.analysis.node_groups import groups_of
-from sheepfs.api.analysis.recovery import sentence
-from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
-from sheepfs.api.client import open_client
-from sheepfs.api.default_copies import get_default_copies, set_default_copies
-from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
-from sheepfs.api.schedules.status import Report, problems_in
-from sheepfs.api.session import Session, open_cluster, open_session
-from sheepfs.api.settings import ENCRYPTION, RECOVERY, SECURITY
-from sheepfs.api.text import printable
+from sheepfs.admin.backup.schedules.status import Report, problems_in
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.session import Session, open_cluster, open_session
+from sheepfs.admin.base.settings import ENCRYPTION, RECOVERY, SECURITY
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.health.health import ClusterStatus, check_consistency, get_recovery, get_status
+from sheepfs.admin.nodes.classes import ANY, get_hot_class, set_hot_class
+from sheepfs.admin.nodes.default_copies import get_default_copies, set_default_copies
+from sheepfs.admin.nodes.node_groups import groups_of
+from sheepfs.admin.nodes.recovery import sentence
+from sheepfs.admin.repair.cluster_check import CheckFindings
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.core.geometry import describe_oid
@@ -40,8 +40,8 @@ from sheepfs.core.names import full_name
 from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord
-from sheepfs.service import go_first_without_memory
-from sheepfs.units import (
+from sheepfs.runtime.service import go_first_without_memory
+from sheepfs.runtime.units import (
     format_duration,
     format_size,
     is_unlimited,
@@ -70,7 +70,7 @@ async def cluster_security(arguments: Namespace) -> int:
             )
         if arguments.encrypt and not (await ENCRYPTION.get(session)).required:
             # Imported late: the cryptography library is slow to load.
-            from sheepctl.setup.drive_sealing import refuse_older_hosts
+            from sheephost.drives.drive_sealing import refuse_older_hosts
 
             await refuse_older_hosts(session)
         if arguments.limit_etcd:
@@ -101,8 +101,8 @@ async def cluster_security(arguments: Namespace) -> int:
 
 async def _require_encryption(session: Session) -> None:
     # Imported late: the cryptography library is slow to load.
-    from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, note_key, try_to_seal
-    from sheepctl.setup.sealing import SAVE_THE_KEY
+    from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, note_key, try_to_seal
+    from sheephost.restore.sealing import SAVE_THE_KEY
 
     setting = await note_key(session, requires=True)
     await try_to_seal(session)
@@ -179,7 +179,7 @@ async def cluster_status(arguments: Namespace) -> int:
             return await watch(arguments.watch, look, show)
     except UnreachableError as error:
         # Imported late: a status of a working cluster starts faster.
-        from sheepctl.setup.etcd_states import explain_outage
+        from sheephost.restore.etcd_states import explain_outage
 
         for line in await explain_outage(arguments):
             error.add_note(line)

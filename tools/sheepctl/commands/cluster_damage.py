@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from sheepctl.output import answer, confirm, print_table
-from sheepfs.api.analysis.damage_search import ACCEPTED_LOSS, OUTDATED, UNAVAILABLE
-from sheepfs.api.damage import (
+from sheepfs.admin.base.session import open_cluster
+from sheepfs.admin.repair.damage import (
     DamagedFile,
     DamageReport,
     accept_outdated,
     dismiss_losses,
     list_damage,
 )
-from sheepfs.api.session import open_cluster
-from sheepfs.service import go_first_without_memory
-from sheepfs.units import format_size
+from sheepfs.admin.repair.damage_search import ACCEPTED_LOSS, OUTDATED, UNAVAILABLE
+from sheepfs.runtime.service import go_first_without_memory
+from sheepfs.runtime.units import format_size
 
 SHOWN = 5
 """Ranges of each file; --json gives all."""

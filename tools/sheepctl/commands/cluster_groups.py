@@ -6,8 +6,8 @@ from argparse import Namespace
 from dataclasses import asdict, astuple
 
 from sheepctl.output import answer, print_table
-from sheepfs.api.placement import set_groups
-from sheepfs.api.session import open_session
+from sheepfs.admin.base.session import open_session
+from sheepfs.admin.nodes.placement import set_groups
 from sheepfs.core.pools import ANY
 
 

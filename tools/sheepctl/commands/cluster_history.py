@@ -7,7 +7,10 @@ from collections.abc import Mapping, Sequence
 
 from sheepctl.commandline.cluster import DefaultSpan
 from sheepctl.output import print_json, print_table, say
-from sheepfs.api.analysis.history import (
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.names import find_either
+from sheepfs.admin.base.text import moment, printable, some_of
+from sheepfs.admin.health.history.charts import (
     FIGURES,
     LOAD_FIGURES,
     Figure,
@@ -16,8 +19,7 @@ from sheepfs.api.analysis.history import (
     format_latency,
     pace,
 )
-from sheepfs.api.client import open_client
-from sheepfs.api.history import (
+from sheepfs.admin.health.history.history import (
     History,
     Ranked,
     Ranking,
@@ -25,13 +27,17 @@ from sheepfs.api.history import (
     get_drive_history,
     get_ranking,
 )
-from sheepfs.api.names import find_either
-from sheepfs.api.text import moment, printable, some_of
-from sheepfs.api.traffic import get_history
+from sheepfs.admin.health.history.traffic import get_history
 from sheepfs.core.curves import DAY, HOUR, MONTH, SPANS, CurvePoint, Span
 from sheepfs.core.errors import UsageError
-from sheepfs.tasks import wall_clock
-from sheepfs.units import format_duration, format_size, parse_count, parse_period, parse_since
+from sheepfs.runtime.tasks import wall_clock
+from sheepfs.runtime.units import (
+    format_duration,
+    format_size,
+    parse_count,
+    parse_period,
+    parse_since,
+)
 
 WIDTH = 60
 """Characters of a curve."""

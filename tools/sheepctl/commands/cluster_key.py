@@ -11,13 +11,13 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, note_key
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.settings import ENCRYPTION
-from sheepfs.api.text import printable
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.settings import ENCRYPTION
+from sheepfs.admin.base.text import printable
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.cluster_key import ClusterKey, sealed_by
 from sheepfs.identity.files import write
+from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, note_key
 
 _MOST_BYTES = 1 << 16
 

@@ -6,20 +6,20 @@ from argparse import Namespace
 from dataclasses import asdict
 
 from sheepctl.output import answer, print_table
-from sheepctl.setup.guard import Plan, get_consent
-from sheepfs.api.analysis.loss_assessment import Assessment, Survivor, waiting_groups
-from sheepfs.api.client import open_client
-from sheepfs.api.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
-from sheepfs.api.losses import LEADER_ACTS_S as LEADER_ACTS_S
-from sheepfs.api.losses import LINKS_S as LINKS_S
-from sheepfs.api.losses import accept_loss, assess_loss
-from sheepfs.api.losses import token_of as token_of
-from sheepfs.api.text import moment
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.nodes.loss_assessment import Assessment, Survivor, waiting_groups
+from sheepfs.admin.repair.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
+from sheepfs.admin.repair.losses import LEADER_ACTS_S as LEADER_ACTS_S
+from sheepfs.admin.repair.losses import LINKS_S as LINKS_S
+from sheepfs.admin.repair.losses import accept_loss, assess_loss
+from sheepfs.admin.repair.losses import token_of as token_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.recovery.hold import unheard
-from sheepfs.service import go_first_without_memory
-from sheepfs.units import format_size
+from sheepfs.runtime.service import go_first_without_memory
+from sheepfs.runtime.units import format_size
+from sheephost.plan.guard import Plan, get_consent
 
 
 async def cluster_recover(arguments: Namespace) -> int:

@@ -24,27 +24,8 @@ import trio
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.commands.cluster_setup import make_token, metadata_hosts
 from sheepctl.commands.metadata import read_export
-from sheepctl.setup import (
-    departure,
-    drive_keys,
-    etcd_alone,
-    host_disks,
-    host_plan,
-    restore_source,
-    restored_host,
-)
-from sheepctl.setup.drive_sealing import seal_after_setup
-from sheepctl.setup.enrollment import addresses, host_name, read_key, revoke_host
-from sheepctl.setup.guard import Plan, guarded
-from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, Ports
-from sheepctl.setup.host_plan import IDENTITY, HostPlan
-from sheepctl.setup.host_sources import HostSources, hosts_of
-from sheepctl.setup.known_cluster import ALERTS, SCHEDULER
-from sheepctl.setup.restore_source import Source
-from sheepctl.setup.sealing import SAVE_THE_KEY
-from sheepctl.setup.steps import Step, exclusively
-from sheepfs.api.session import open_session, open_store
-from sheepfs.api.text import moment
+from sheepfs.admin.base.session import open_session, open_store
+from sheepfs.admin.base.text import moment
 from sheepfs.core.clustermap import SECURE, ClusterMap
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.metadata_export import Export, imported, named_maps
@@ -59,8 +40,22 @@ from sheepfs.net.transport import TCP
 from sheepfs.recovery.procedure import import_metadata
 from sheepfs.recovery.sources import Copy
 from sheepfs.recovery.sources import newest as newest_of
-from sheepfs.storage_network import address_in
-from sheepfs.tasks import gather
+from sheepfs.runtime.storage_network import address_in
+from sheepfs.runtime.tasks import gather
+from sheephost.devices import drive_keys
+from sheephost.drives import host_disks
+from sheephost.drives.drive_sealing import seal_after_setup
+from sheephost.plan.guard import Plan, guarded
+from sheephost.plan.steps import Step, exclusively
+from sheephost.restore import etcd_alone, restore_source, restored_host
+from sheephost.restore.host_sources import HostSources, hosts_of
+from sheephost.restore.restore_source import Source
+from sheephost.restore.sealing import SAVE_THE_KEY
+from sheephost.system import departure, host_plan
+from sheephost.system.enrollment import addresses, host_name, read_key, revoke_host
+from sheephost.system.host_etcd import CLIENTS, HostEtcd, Ports
+from sheephost.system.host_plan import IDENTITY, HostPlan
+from sheephost.system.known_cluster import ALERTS, SCHEDULER
 
 PROBE_S = 3.0
 _STOP = "systemctl stop 'sheepfs-*' etcd"

@@ -11,9 +11,28 @@ from functools import partial
 from pathlib import Path
 
 from sheepctl.output import answer, say
-from sheepctl.setup.drive_content import content_of
-from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
-from sheepctl.setup.enrollment import (
+from sheepfs.admin.base.session import Address, open_session
+from sheepfs.admin.base.settings import ENCRYPTION
+from sheepfs.admin.repair.metadata_backups import expect_exports
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.names import check_cluster_name
+from sheepfs.identity.authority import new_id
+from sheepfs.identity.credentials import TOKEN
+from sheepfs.identity.roles import Role
+from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.identities import Identities
+from sheepfs.net.transport import TCP
+from sheepfs.runtime.host_settings import read_file
+from sheepfs.runtime.service import SETTINGS_FILE
+from sheephost.drives.drive_content import content_of
+from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
+from sheephost.drives.host_disks import FIRST_PORT
+from sheephost.drives.new_drive import before_mount, plan_drive
+from sheephost.plan.guard import Plan, guarded
+from sheephost.plan.steps import Step
+from sheephost.restore.metadata_copies import copy_to_drives
+from sheephost.restore.sealing import SAVE_THE_KEY
+from sheephost.system.enrollment import (
     init_encrypts,
     is_init_begun,
     keep_authority,
@@ -21,10 +40,8 @@ from sheepctl.setup.enrollment import (
     note_init_encrypts,
     refuse_second_cluster,
 )
-from sheepctl.setup.guard import Plan, guarded
-from sheepctl.setup.host_disks import FIRST_PORT
-from sheepctl.setup.host_etcd import HostEtcd, Ports, listens
-from sheepctl.setup.host_plan import (
+from sheephost.system.host_etcd import HostEtcd, Ports, listens
+from sheephost.system.host_plan import (
     DISK,
     IDENTITY,
     HostPlan,
@@ -36,25 +53,8 @@ from sheepctl.setup.host_plan import (
     steps,
     where_data_goes,
 )
-from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import before_mount, plan_drive
-from sheepctl.setup.sealing import SAVE_THE_KEY
-from sheepctl.setup.steps import Step
-from sheepctl.setup.token import Token
-from sheepfs.api.metadata_backups import expect_exports
-from sheepfs.api.session import Address, open_session
-from sheepfs.api.settings import ENCRYPTION
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.names import check_cluster_name
-from sheepfs.host_settings import read_file
-from sheepfs.identity.authority import new_id
-from sheepfs.identity.credentials import TOKEN
-from sheepfs.identity.roles import Role
-from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.identities import Identities
-from sheepfs.net.transport import TCP
-from sheepfs.service import SETTINGS_FILE
+from sheephost.system.known_cluster import with_current_members
+from sheephost.system.token import Token
 
 _ADD_A_DRIVE = "add --drive DEVICE, or the new host will store its data on its root file system"
 

@@ -7,17 +7,17 @@ from argparse import Namespace
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup.sealing import SAVE_THE_KEY, keep_sealed
 from sheepfs import __version__
-from sheepfs.api.nodes import look_without, say_without
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.text import printable
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes.nodes import look_without, say_without
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.node_status import Statuses, answering, reports_of
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.older_programs import refuse_older_daemons, refuse_older_mounts
 from sheepfs.version import age_key
+from sheephost.restore.sealing import SAVE_THE_KEY, keep_sealed
 
 POLL_S = 1.0
 SILENT_POLLS = 10

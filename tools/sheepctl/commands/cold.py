@@ -10,11 +10,12 @@ from dataclasses import asdict
 import trio
 
 from sheepctl.output import answer, confirm, or_dash, print_table, say, size_or_dash
-from sheepfs.api import cold_deletion, cold_pools
-from sheepfs.api.client import open_client
-from sheepfs.api.cold_pools import ColdPoolInfo, ColdStatus, Packing, Plan
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.cold import deletion
+from sheepfs.admin.cold import pools as cold_pools
+from sheepfs.admin.cold.pools import ColdPoolInfo, ColdStatus, Packing, Plan
 from sheepfs.core.errors import UsageError
-from sheepfs.units import format_duration, parse_duration
+from sheepfs.runtime.units import format_duration, parse_duration
 
 
 def _after_s(arguments: Namespace) -> float | None:
@@ -59,7 +60,7 @@ def cold_create(arguments: Namespace) -> int:
 
 async def cold_delete(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        pool = await cold_deletion.delete_pool(client, arguments.name)
+        pool = await deletion.delete_pool(client, arguments.name)
     facts = {"name": pool.name, "id": pool.id}
     return answer(arguments, facts, f"Deleted the cold pool {pool.name}")
 

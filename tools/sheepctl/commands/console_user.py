@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
-from sheepfs.api.client import open_client
-from sheepfs.api.console_users import all_users, create_user, delete_user
-from sheepfs.api.text import moment
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.platforms.console_users import all_users, create_user, delete_user
 
 
 async def console_user_create(arguments: Namespace) -> int:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from sheepctl.output import print_json, print_table, size_or_dash
-from sheepfs.api.drives import Drive, list_drives
-from sheepfs.api.session import open_session
-from sheepfs.api.settings import ENCRYPTION
-from sheepfs.api.text import printable
+from sheepfs.admin.base.session import open_session
+from sheepfs.admin.base.settings import ENCRYPTION
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes.drives import Drive, list_drives
 
 _COLUMNS = ("HOST", "NODE", "STATE", "CLASS", "DEVICE", "MODEL", "SERIAL", ">SIZE", "DIRECTORY")
 

@@ -20,25 +20,11 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import encrypted_drives, host_disks, host_plan
-from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.drive_content import erase, has_data_of, node_on, plan_erasure
-from sheepctl.setup.drive_conversion import header_uuid
-from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
-from sheepctl.setup.guard import Plan, approve, execute, guarded, has_flag, recheck, recording
-from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
-from sheepctl.setup.node_work import forget_nodes, node_subject, place_subject
-from sheepctl.setup.proof import ACCEPT_LOSS, Proof
-from sheepctl.setup.restored_host import continue_restore
-from sheepctl.setup.steps import Step, exclusively
-from sheepctl.setup.stopped_drive import proof_if_stopped
-from sheepctl.setup.unfinished import forget
-from sheepfs.api.analysis.drives import FAILED
-from sheepfs.api.classes import set_node_class
-from sheepfs.api.nodes import POLL_S, NodeNotFoundError, empty, remove
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.text import printable
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes.classes import set_node_class
+from sheepfs.admin.nodes.drive_states import FAILED
+from sheepfs.admin.nodes.nodes import POLL_S, NodeNotFoundError, empty, remove
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import excerpt
@@ -46,6 +32,22 @@ from sheepfs.core.records import NodeRecord
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.node_places import read_places
 from sheepfs.net.transport import TCP
+from sheephost.devices import encrypted_drives
+from sheephost.drives import host_disks
+from sheephost.drives.drive_content import erase, has_data_of, node_on, plan_erasure
+from sheephost.drives.drive_conversion import header_uuid
+from sheephost.drives.drive_sealing import Encryption, read_encryption, try_to_seal
+from sheephost.drives.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
+from sheephost.drives.node_work import forget_nodes, node_subject, place_subject
+from sheephost.drives.stopped_drive import proof_if_stopped
+from sheephost.plan.cluster_view import ClusterView
+from sheephost.plan.guard import Plan, approve, execute, guarded, has_flag, recheck, recording
+from sheephost.plan.proof import ACCEPT_LOSS, Proof
+from sheephost.plan.steps import Step, exclusively
+from sheephost.plan.unfinished import forget
+from sheephost.restore.restored_host import continue_restore
+from sheephost.system import host_plan
+from sheephost.system.known_cluster import removed_nodes
 
 ADMITTED_S = 120.0
 """How long the leader may take to put a running daemon into the cluster map."""

@@ -25,9 +25,23 @@ import trio
 
 from sheepctl.commands.drive_changes import check_storage_host, find_node, own_place, wait_admitted
 from sheepctl.output import answer, say
-from sheepctl.setup import drive_conversion, encrypted_drives, host_disks, host_plan
-from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.conversion_check import (
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.nodes.classes import set_node_class
+from sheepfs.admin.nodes.drive_states import FAILED, HANGING
+from sheepfs.admin.nodes.node_groups import holding
+from sheepfs.admin.nodes.nodes import NodeNotFoundError, empty, remove
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.core.racks import RackRecord
+from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.core.security_records import PLAIN
+from sheepfs.metadata.node_places import read_places
+from sheepfs.metadata.node_racks import change_racks
+from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.runtime.feedback import steps as counted
+from sheephost.devices import encrypted_drives
+from sheephost.drives import drive_conversion, host_disks
+from sheephost.drives.conversion_check import (
     find_damage,
     find_obstacles,
     groups_short_of_copies,
@@ -35,32 +49,20 @@ from sheepctl.setup.conversion_check import (
     recovering,
     why_no_drain,
 )
-from sheepctl.setup.drive_conversion import header_uuid
-from sheepctl.setup.drive_sealing import Encryption, read_encryption, try_to_seal
-from sheepctl.setup.guard import Plan, approve, execute
-from sheepctl.setup.known_cluster import removed_nodes
-from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import plan_encryption, unsaved_key_warning
-from sheepctl.setup.node_work import node_subject
-from sheepctl.setup.proof import Proof
-from sheepctl.setup.restart_check import check_restart
-from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
-from sheepctl.setup.unfinished import LAST_WORD_S
-from sheepfs.api.analysis.drives import FAILED, HANGING
-from sheepfs.api.analysis.node_groups import holding
-from sheepfs.api.classes import set_node_class
-from sheepfs.api.nodes import NodeNotFoundError, empty, remove
-from sheepfs.api.session import Session, open_session
-from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.core.racks import RackRecord
-from sheepfs.core.records import NodeRecord, NodeWish
-from sheepfs.core.security_records import PLAIN
-from sheepfs.feedback import steps as counted
-from sheepfs.metadata.node_places import read_places
-from sheepfs.metadata.node_racks import change_racks
-from sheepfs.metadata.store import NO_ANSWER
+from sheephost.drives.drive_conversion import header_uuid
+from sheephost.drives.drive_sealing import Encryption, read_encryption, try_to_seal
+from sheephost.drives.new_drive import plan_encryption, unsaved_key_warning
+from sheephost.drives.node_work import node_subject
+from sheephost.plan.cluster_view import ClusterView
+from sheephost.plan.guard import Plan, approve, execute
+from sheephost.plan.proof import Proof
+from sheephost.plan.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
+from sheephost.plan.unfinished import LAST_WORD_S
+from sheephost.restore.metadata_copies import copy_to_drives
+from sheephost.system import host_plan
+from sheephost.system.known_cluster import removed_nodes
+from sheephost.system.restart_check import check_restart
+from sheephost.system.restart_turn import Turn
 
 LOCK = Path("/run/sheepctl-encrypt.lock")
 POLL_S = 2.0

@@ -7,9 +7,10 @@ from argparse import Namespace
 
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
-from sheepctl.setup import drive_keys, encrypted_drives, host_plan
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
+from sheephost.devices import drive_keys, encrypted_drives
+from sheephost.system import host_plan
 
 
 async def drive_open(arguments: Namespace) -> int:

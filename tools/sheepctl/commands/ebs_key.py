@@ -6,10 +6,10 @@ import shlex
 from argparse import Namespace
 
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
-from sheepfs.api.client import open_client
-from sheepfs.api.ebs.access_keys import all_keys, create_key, delete_key
-from sheepfs.api.ebs.records import SETTINGS, EbsSettings
-from sheepfs.api.text import moment
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.platforms.ebs.access_keys import all_keys, create_key, delete_key
+from sheepfs.admin.platforms.ebs.records import SETTINGS, EbsSettings
 from sheepfs.core.errors import UsageError
 
 

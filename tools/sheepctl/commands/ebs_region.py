@@ -6,9 +6,9 @@ from argparse import Namespace
 from pathlib import Path
 
 from sheepctl.output import answer, print_list, read_secret
-from sheepfs.api.client import open_client
-from sheepfs.api.ebs.records import RegionRecord
-from sheepfs.api.ebs.regions import add_region, all_regions, remove_region
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.platforms.ebs.records import RegionRecord
+from sheepfs.admin.platforms.ebs.regions import add_region, all_regions, remove_region
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.files import read_pem
 

@@ -8,11 +8,11 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from sheepctl.output import print_json
-from sheepfs.api.client import open_client
-from sheepfs.api.events import Event, follow_events, list_events
-from sheepfs.api.text import moment, printable
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.events import Event, follow_events, list_events
+from sheepfs.admin.base.text import moment, printable
 from sheepfs.core.records import EventRecord
-from sheepfs.units import format_duration, parse_since
+from sheepfs.runtime.units import format_duration, parse_since
 
 WORTH_A_MARK = ("warning", "error", "critical")
 

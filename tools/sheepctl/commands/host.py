@@ -8,18 +8,24 @@ from contextlib import suppress
 from sheepctl.commands.drive_changes import drive_add
 from sheepctl.json_errors import error_content
 from sheepctl.output import answer, print_json, print_table
-from sheepctl.setup.enrollment import refuse_expired
-from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.unfinished import Work, work_record
-from sheepctl.setup.upkeep import Upkeep
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
-from sheepfs.api.nodes import StopCheck, silent_nodes
-from sheepfs.api.session import open_session
-from sheepfs.api.text import printable
+from sheepfs.admin.base.session import open_session
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes.host_states import Host
+from sheepfs.admin.nodes.hosts import (
+    LONGEST_MAINTENANCE_S,
+    all_hosts,
+    known_host,
+    maintain,
+    ok_to_stop,
+)
+from sheepfs.admin.nodes.nodes import StopCheck, silent_nodes
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.net.transport import TCP
-from sheepfs.units import format_duration, parse_duration
+from sheepfs.runtime.units import format_duration, parse_duration
+from sheephost.plan.unfinished import Work, work_record
+from sheephost.procedures.upkeep import Upkeep
+from sheephost.system.enrollment import refuse_expired
+from sheephost.system.known_cluster import with_current_members
 
 
 async def host_list(arguments: Namespace) -> int:

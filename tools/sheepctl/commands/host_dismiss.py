@@ -5,12 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.setup.unfinished import forget
-from sheepfs.api.hosts import all_hosts
-from sheepfs.api.session import Session, open_session
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.nodes.hosts import all_hosts
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.quoting import excerpt
 from sheepfs.metadata.work_records import read_work
+from sheephost.plan.unfinished import forget
 
 
 async def host_dismiss(arguments: Namespace) -> int:

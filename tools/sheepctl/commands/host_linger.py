@@ -15,21 +15,21 @@ from contextlib import suppress
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup.enrollment import host_name
-from sheepctl.setup.host_plan import own_address
-from sheepctl.setup.known_cluster import with_current_members
-from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
-from sheepfs.api.analysis.node_groups import without
-from sheepfs.api.analysis.shard_gaps import ShardGaps
-from sheepfs.api.hosts import hosts_with
-from sheepfs.api.nodes import silent_nodes
-from sheepfs.api.session import Session, open_session
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.nodes.host_states import Host, etcd_without, is_at
+from sheepfs.admin.nodes.hosts import hosts_with
+from sheepfs.admin.nodes.node_groups import without
+from sheepfs.admin.nodes.nodes import silent_nodes
+from sheepfs.admin.nodes.shard_gaps import ShardGaps
 from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import Purpose
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError, leased
-from sheepfs.units import format_duration, parse_duration
+from sheepfs.runtime.units import format_duration, parse_duration
+from sheephost.system.enrollment import host_name
+from sheephost.system.host_plan import own_address
+from sheephost.system.known_cluster import with_current_members
 
 LONGEST_S = 900.0
 """Below TimeoutStopSec of sheepfs-linger.service."""

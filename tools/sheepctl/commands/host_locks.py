@@ -23,9 +23,9 @@ from contextlib import suppress
 import trio
 
 from sheepctl.output import answer, say
-from sheepfs.api.analysis.lost_mounts import dismiss_lost_mount
-from sheepfs.api.analysis.readiness import Readiness, readiness
-from sheepfs.api.session import open_session
+from sheepfs.admin.base.session import open_session
+from sheepfs.admin.nodes.lost_mounts import dismiss_lost_mount
+from sheepfs.admin.nodes.readiness import Readiness, readiness
 from sheepfs.core.node_status import answering
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve

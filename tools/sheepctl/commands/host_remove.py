@@ -19,19 +19,12 @@ from typing import NamedTuple
 
 from sheepctl.commands.cluster_setup import make_token
 from sheepctl.output import say
-from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.enrollment import certificates_of, revoke_host
-from sheepctl.setup.guard import Plan, guarded, has_flag
-from sheepctl.setup.host_etcd import HostEtcd, Ports
-from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.node_work import forget_nodes
-from sheepctl.setup.steps import Step, missing_programs
-from sheepfs.api.analysis.hosts import Host, is_at
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.hosts import all_hosts
-from sheepfs.api.nodes import NodeNotFoundError, remove
-from sheepfs.api.session import Address, Session
-from sheepfs.api.text import printable
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.session import Address, Session
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes.host_states import Host, is_at
+from sheepfs.admin.nodes.hosts import all_hosts
+from sheepfs.admin.nodes.nodes import NodeNotFoundError, remove
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import HeldElsewhereError, TerminalError, UsageError, VdiNotFoundError
 from sheepfs.core.quoting import excerpt
@@ -39,6 +32,13 @@ from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
+from sheephost.drives.node_work import forget_nodes
+from sheephost.plan.cluster_view import ClusterView
+from sheephost.plan.guard import Plan, guarded, has_flag
+from sheephost.plan.steps import Step, missing_programs
+from sheephost.system.enrollment import certificates_of, revoke_host
+from sheephost.system.host_etcd import HostEtcd, Ports
+from sheephost.system.known_cluster import with_current_members
 
 
 class Remains(NamedTuple):

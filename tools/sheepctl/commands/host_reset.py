@@ -23,22 +23,24 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepctl.setup import departure, host_disks, host_plan, node_files
-from sheepctl.setup.cluster_view import METADATA, ClusterView
-from sheepctl.setup.devices import erasure_on
-from sheepctl.setup.drive_content import erase, node_on, plan_erasure
-from sheepctl.setup.enrollment import is_init_begun
-from sheepctl.setup.guard import Erasure, Plan, guarded, has_flag
-from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.known_cluster import removed_nodes, with_current_members
-from sheepctl.setup.proof import Proof
-from sheepctl.setup.steps import Step, exclusively, run
-from sheepfs.api.analysis.hosts import Host
-from sheepfs.api.session import Address, Session, open_session
+from sheepfs.admin.base.session import Address, Session, open_session
+from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.host_settings import read_file
 from sheepfs.net.transport import TCP
-from sheepfs.service import DEFAULT_CLUSTER, DEFAULT_ETCD, SETTINGS_FILE
+from sheepfs.runtime.host_settings import read_file
+from sheepfs.runtime.service import DEFAULT_CLUSTER, DEFAULT_ETCD, SETTINGS_FILE
+from sheephost.devices import node_files
+from sheephost.devices.devices import erasure_on
+from sheephost.drives import host_disks
+from sheephost.drives.drive_content import erase, node_on, plan_erasure
+from sheephost.plan.cluster_view import METADATA, ClusterView
+from sheephost.plan.guard import Erasure, Plan, guarded, has_flag
+from sheephost.plan.proof import Proof
+from sheephost.plan.steps import Step, exclusively, run
+from sheephost.system import departure, host_plan
+from sheephost.system.enrollment import is_init_begun
+from sheephost.system.host_etcd import HostEtcd
+from sheephost.system.known_cluster import removed_nodes, with_current_members
 
 STATE = (Path("/var/lib/sheepfs-alerts"), Path("/var/lib/sheepfs-metadata"))
 """The services' own directories: cached receivers of alerts, and exports of the metadata."""

@@ -25,24 +25,24 @@ import trio
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.host_settings import fatal_mistakes
 from sheepctl.output import answer, say
-from sheepctl.setup import running_programs, trial_start
-from sheepctl.setup.etcd_restart import EtcdRestart
-from sheepctl.setup.known_cluster import with_current_members
-from sheepctl.setup.restart_check import check_restart
-from sheepctl.setup.restart_turn import Turn
-from sheepctl.setup.running_programs import ETCD, MOUNTS, NODES, STAGES, Program
-from sheepctl.setup.steps import lock_file, try_to_lock
-from sheepctl.setup.unfinished import Work, work_record
 from sheepfs import __version__
-from sheepfs.api.checks.finding import some
-from sheepfs.api.session import Session, open_session
+from sheepfs.admin.base.finding import some
+from sheepfs.admin.base.session import Session, open_session
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.transactions import patiently
 from sheepfs.metadata.work_records import RESTART
 from sheepfs.net.transport import TCP
-from sheepfs.units import format_duration
+from sheepfs.runtime.units import format_duration
+from sheephost.plan.steps import lock_file, try_to_lock
+from sheephost.plan.unfinished import Work, work_record
+from sheephost.system import running_programs, trial_start
+from sheephost.system.etcd_restart import EtcdRestart
+from sheephost.system.known_cluster import with_current_members
+from sheephost.system.restart_check import check_restart
+from sheephost.system.restart_turn import Turn
+from sheephost.system.running_programs import ETCD, MOUNTS, NODES, STAGES, Program
 
 LOCK = Path("/run/sheepctl-restart.lock")
 """Not the lock of the setup commands: this command may be waiting for a `drive replace`."""

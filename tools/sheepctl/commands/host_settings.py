@@ -12,19 +12,19 @@ from pathlib import Path
 
 from sheepctl.commandline.man import PROGRAMS, parser_of
 from sheepctl.output import answer
-from sheepfs import service
 from sheepfs.core.addresses import etcd_addresses
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.racks import check_rack
-from sheepfs.host_settings import (
+from sheepfs.runtime import service
+from sheepfs.runtime.host_settings import (
     SETTINGS,
     index_cache_bytes,
     preallocation_bytes,
     read_file,
     split_options,
 )
-from sheepfs.storage_network import check_network
+from sheepfs.runtime.storage_network import check_network
 
 _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi")
 

@@ -8,16 +8,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
-from sheepctl.setup.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
-from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
-from sheepctl.setup.host_etcd import DATA
-from sheepctl.setup.metadata_copies import copy_to_drives, drives_in_use
-from sheepctl.setup.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
-from sheepctl.setup.stored_authority import stored_authority
-from sheepctl.setup.unfinished import recorded
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.settings import ENCRYPTION, EXPORTS
-from sheepfs.api.text import moment
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.settings import ENCRYPTION, EXPORTS
+from sheepfs.admin.base.text import moment
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import IdentityRecord, Rotation
@@ -29,6 +22,13 @@ from sheepfs.identity.verification import verify_for
 from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.net.transport import TCP
+from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
+from sheephost.plan.unfinished import recorded
+from sheephost.restore.metadata_copies import copy_to_drives, drives_in_use
+from sheephost.restore.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
+from sheephost.restore.stored_authority import stored_authority
+from sheephost.system.enrollment import is_renewal_due, read_key, refuse_expired, renew
+from sheephost.system.host_etcd import DATA
 
 MOST_DAYS = 3650
 STOPGAP_DAYS = DAYS // 4

@@ -13,8 +13,8 @@ from typing import Any
 
 from sheepctl.output import complain, print_facts, print_json, print_table
 from sheepctl.progress_bar import progress
-from sheepfs.api.text import excerpt, moment, printable
-from sheepfs.api.transfer.foreign_files import STREAM, check_target, write_file
+from sheepfs.admin.base.text import excerpt, moment, printable
+from sheepfs.admin.transfer.foreign_files import STREAM, check_target, write_file
 from sheepfs.core.errors import ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -27,7 +27,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.salvage import Salvage, Salvaged
 from storaged.offline.shard_files import StoredShard

@@ -11,10 +11,30 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 
-from sheepctl.setup import restore_source, restored_host
-from sheepctl.setup.drive_content import node_on
-from sheepctl.setup.drive_sealing import Encryption, read_encryption, seal_after_setup
-from sheepctl.setup.enrollment import (
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.text import printable
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.records import SecurityRecord
+from sheepfs.identity.credentials import Peer, describe, is_early
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
+from sheepfs.identity.private_key import make_key, private_pem, public_pem
+from sheepfs.identity.roles import Role
+from sheepfs.identity.succession import checked_authorities
+from sheepfs.metadata.identities import Identities
+from sheepfs.metadata.store import parse_endpoints
+from sheepfs.net.transport import TCP
+from sheephost.drives.drive_content import node_on
+from sheephost.drives.drive_sealing import Encryption, read_encryption, seal_after_setup
+from sheephost.drives.host_disks import all_places, has_drives
+from sheephost.drives.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
+from sheephost.plan.guard import Plan, approve, execute
+from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import Work, work_record
+from sheephost.restore import restore_source, restored_host
+from sheephost.restore.etcd_witnesses import ask_witnesses
+from sheephost.restore.metadata_copies import copy_to_drives
+from sheephost.restore.sealing import take_key
+from sheephost.system.enrollment import (
     addresses,
     ask_for_certificate,
     host_name,
@@ -22,11 +42,8 @@ from sheepctl.setup.enrollment import (
     refuse_second_cluster,
     revoke_host,
 )
-from sheepctl.setup.etcd_witnesses import ask_witnesses
-from sheepctl.setup.guard import Plan, approve, execute
-from sheepctl.setup.host_disks import all_places, has_drives
-from sheepctl.setup.host_etcd import HostEtcd, Ports, place_for_former_data
-from sheepctl.setup.host_plan import (
+from sheephost.system.host_etcd import HostEtcd, Ports, place_for_former_data
+from sheephost.system.host_plan import (
     DISK,
     IDENTITY,
     HostPlan,
@@ -42,25 +59,8 @@ from sheepctl.setup.host_plan import (
     steps,
     where_data_goes,
 )
-from sheepctl.setup.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
-from sheepctl.setup.metadata_copies import copy_to_drives
-from sheepctl.setup.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
-from sheepctl.setup.sealing import take_key
-from sheepctl.setup.steps import Step
-from sheepctl.setup.token import Token
-from sheepctl.setup.unfinished import Work, work_record
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.text import printable
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.records import SecurityRecord
-from sheepfs.identity.credentials import Peer, describe, is_early
-from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
-from sheepfs.identity.private_key import make_key, private_pem, public_pem
-from sheepfs.identity.roles import Role
-from sheepfs.identity.succession import checked_authorities
-from sheepfs.metadata.identities import Identities
-from sheepfs.metadata.store import parse_endpoints
-from sheepfs.net.transport import TCP
+from sheephost.system.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
+from sheephost.system.token import Token
 
 _EXPIRED = "this token has expired: `sheepctl cluster token` makes another"
 _KEEP_THE_DRIVE = "Keep this drive for a rescue, and join with another one"

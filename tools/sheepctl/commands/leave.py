@@ -17,8 +17,25 @@ from dataclasses import replace
 from functools import partial
 
 from sheepctl.output import answer, say
-from sheepctl.setup.cluster_view import METADATA, ClusterView
-from sheepctl.setup.departure import (
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.text import quoted
+from sheepfs.admin.nodes.decommission import objections
+from sheepfs.admin.nodes.drive_states import FAILED, HANGING
+from sheepfs.admin.nodes.host_states import Host, is_at
+from sheepfs.admin.nodes.node_groups import holding
+from sheepfs.admin.nodes.nodes import empty, remove
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.identity.files import KEY
+from sheepfs.metadata.etcd import DeniedError
+from sheephost.devices.node_files import RELEASED
+from sheephost.drives.drive_content import node_on
+from sheephost.drives.host_disks import has_drives
+from sheephost.drives.node_work import forget_nodes
+from sheephost.plan.cluster_view import METADATA, ClusterView
+from sheephost.plan.guard import Erasure, Plan, Planner, approve, execute, has_flag, recording
+from sheephost.plan.proof import Proof
+from sheephost.plan.steps import Step
+from sheephost.system.departure import (
     end_mounts,
     end_services,
     etcd_erasure,
@@ -26,27 +43,10 @@ from sheepctl.setup.departure import (
     left_data,
     programs_with_disks,
 )
-from sheepctl.setup.drive_content import node_on
-from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
-from sheepctl.setup.guard import Erasure, Plan, Planner, approve, execute, has_flag, recording
-from sheepctl.setup.host_disks import has_drives
-from sheepctl.setup.host_etcd import HostEtcd
-from sheepctl.setup.host_plan import IDENTITY, has_node, own_address
-from sheepctl.setup.known_cluster import removed_nodes, with_current_members
-from sheepctl.setup.node_files import RELEASED
-from sheepctl.setup.node_work import forget_nodes
-from sheepctl.setup.proof import Proof
-from sheepctl.setup.steps import Step
-from sheepfs.api.analysis.decommission import objections
-from sheepfs.api.analysis.drives import FAILED, HANGING
-from sheepfs.api.analysis.hosts import Host, is_at
-from sheepfs.api.analysis.node_groups import holding
-from sheepfs.api.nodes import empty, remove
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.text import quoted
-from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.identity.files import KEY
-from sheepfs.metadata.etcd import DeniedError
+from sheephost.system.enrollment import give_up_certificate, host_name, is_init_begun
+from sheephost.system.host_etcd import HostEtcd
+from sheephost.system.host_plan import IDENTITY, has_node, own_address
+from sheephost.system.known_cluster import removed_nodes, with_current_members
 
 _REVOKE = "this host's certificate is revoked"
 

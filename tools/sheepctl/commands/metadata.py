@@ -19,21 +19,15 @@ from pathlib import Path
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm, say
 from sheepctl.progress_bar import progress
-from sheepctl.setup import host_disks
-from sheepctl.setup.adoption_report import at_stake
-from sheepctl.setup.guard import Plan, execute, get_consent, has_flag
-from sheepctl.setup.host_sources import HostSources, describe_unheard
-from sheepctl.setup.metadata_copies import Copies, back_up_everywhere
-from sheepctl.setup.steps import Step
-from sheepfs.api.analysis import etcd_health
-from sheepfs.api.checks import etcd as etcd_checks
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.export_directory import with_increments
-from sheepfs.api.metadata_backups import back_up, expect_no_exports
-from sheepfs.api.restored_metadata import Hold, get_hold, release, resume
-from sheepfs.api.session import Session, open_session, open_store
-from sheepfs.api.text import moment, printable
-from sheepfs.api.transfer.foreign_files import (
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.session import Session, open_session, open_store
+from sheepfs.admin.base.text import moment, printable
+from sheepfs.admin.health.checks import etcd as etcd_checks
+from sheepfs.admin.nodes import etcd_health
+from sheepfs.admin.repair.export_directory import with_increments
+from sheepfs.admin.repair.metadata_backups import back_up, expect_no_exports
+from sheepfs.admin.repair.restored_metadata import Hold, get_hold, release, resume
+from sheepfs.admin.transfer.foreign_files import (
     STREAM,
     check_target,
     file_errors,
@@ -47,7 +41,13 @@ from sheepfs.metadata.transfer import export_metadata
 from sheepfs.recovery import sources
 from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
+from sheephost.drives import host_disks
+from sheephost.plan.guard import Plan, execute, get_consent, has_flag
+from sheephost.plan.steps import Step
+from sheephost.restore.adoption_report import at_stake
+from sheephost.restore.host_sources import HostSources, describe_unheard
+from sheephost.restore.metadata_copies import Copies, back_up_everywhere
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 

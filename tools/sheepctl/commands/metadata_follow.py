@@ -9,11 +9,11 @@ from functools import partial
 
 import trio
 
-from sheepctl.setup.metadata_follower import follow
-from sheepfs.api.client import open_client
-from sheepfs.feedback import SHOW_NOTE
+from sheepfs.admin.base.client import open_client
 from sheepfs.monitoring.logs import log_to_stderr
-from sheepfs.service import share_one_heap
+from sheepfs.runtime.feedback import SHOW_NOTE
+from sheepfs.runtime.service import share_one_heap
+from sheephost.restore.metadata_follower import follow
 
 
 async def metadata_follow(arguments: Namespace) -> int:

@@ -19,22 +19,22 @@ from urllib.parse import urlsplit
 import trio
 
 from sheepctl.output import answer, say
-from sheepctl.setup import etcd_alone, etcd_database, other_side
-from sheepctl.setup.enrollment import refuse_expired
-from sheepctl.setup.etcd_states import Members, hosts_in, look_at_members
-from sheepctl.setup.etcd_witnesses import Witnesses, ask_witnesses
-from sheepctl.setup.guard import UNCHANGED, Plan, guarded
-from sheepctl.setup.host_etcd import DATA, HostEtcd, check_room, endpoints, place_for_former_data
-from sheepctl.setup.host_plan import IDENTITY, check_address, own_address
-from sheepctl.setup.host_sources import HostSources, describe_unheard
-from sheepctl.setup.steps import Step, exclusively
-from sheepfs.api.session import Address, Where, open_session
+from sheepfs.admin.base.session import Address, Where, open_session
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.core.restore import STATUS
 from sheepfs.core.timeline import MEMBER
 from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.recovery import hold
+from sheephost.plan.guard import UNCHANGED, Plan, guarded
+from sheephost.plan.steps import Step, exclusively
+from sheephost.restore import etcd_alone, etcd_database, other_side
+from sheephost.restore.etcd_states import Members, hosts_in, look_at_members
+from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
+from sheephost.restore.host_sources import HostSources, describe_unheard
+from sheephost.system.enrollment import refuse_expired
+from sheephost.system.host_etcd import DATA, HostEtcd, check_room, endpoints, place_for_former_data
+from sheephost.system.host_plan import IDENTITY, check_address, own_address
 
 CHECK_IN_S = 10.0
 """Daemons that were waiting for etcd get this long to bring their maps."""

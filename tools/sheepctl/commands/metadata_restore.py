@@ -11,20 +11,20 @@ from typing import Any
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
-from sheepctl.setup.adoption_report import describe_adoption, describe_doubts
-from sheepctl.setup.restored_host import adopt_when_served
-from sheepfs import durable
-from sheepfs.api.adoption import Adoption, swap_contents
-from sheepfs.api.backups import metadata_copies, targets
-from sheepfs.api.backups.store import in_thread
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.doubts import doubtful_disks, keep_contents
-from sheepfs.api.metadata_backups import SECRETS, secrets_in
-from sheepfs.api.names import find_vdi
-from sheepfs.api.text import moment
-from sheepfs.api.transfer.files import check_target, file_errors, write_file
+from sheepfs.admin.backup.targets import metadata_copies, targets
+from sheepfs.admin.backup.targets.store import in_thread
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.names import find_vdi
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.repair.adoption import Adoption, swap_contents
+from sheepfs.admin.repair.doubts import doubtful_disks, keep_contents
+from sheepfs.admin.repair.metadata_backups import SECRETS, secrets_in
+from sheepfs.admin.transfer.files import check_target, file_errors, write_file
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import UsageError
+from sheepfs.runtime import durable
+from sheephost.restore.adoption_report import describe_adoption, describe_doubts
+from sheephost.restore.restored_host import adopt_when_served
 
 
 async def metadata_fetch(arguments: Namespace) -> int:

@@ -8,17 +8,8 @@ from argparse import Namespace
 from collections.abc import Mapping
 
 from sheepctl.output import answer
-from sheepctl.setup import etcd_alone, etcd_database, recovery_advice, restore_source
-from sheepctl.setup.etcd_states import Members, hosts_in, is_set_up_by_sheepctl, look_at_members
-from sheepctl.setup.etcd_witnesses import ask_witnesses
-from sheepctl.setup.host_etcd import DATA, HostEtcd, endpoints
-from sheepctl.setup.host_plan import IDENTITY
-from sheepctl.setup.host_sources import HostSources, describe_unheard, hosts_of
-from sheepctl.setup.other_side import drives_elsewhere, verdict_on
-from sheepctl.setup.recovery_advice import Advice, Outage, Situation
-from sheepctl.setup.steps import exclusively
-from sheepfs.api.doubts import doubtful_disks
-from sheepfs.api.session import Address, Session, Where, open_session
+from sheepfs.admin.base.session import Address, Session, Where, open_session
+from sheepfs.admin.repair.doubts import doubtful_disks
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.node_status import NodeReport
@@ -29,6 +20,15 @@ from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.sources import Copy
+from sheephost.plan.steps import exclusively
+from sheephost.restore import etcd_alone, etcd_database, recovery_advice, restore_source
+from sheephost.restore.etcd_states import Members, hosts_in, is_set_up_by_sheepctl, look_at_members
+from sheephost.restore.etcd_witnesses import ask_witnesses
+from sheephost.restore.host_sources import HostSources, describe_unheard, hosts_of
+from sheephost.restore.other_side import drives_elsewhere, verdict_on
+from sheephost.restore.recovery_advice import Advice, Outage, Situation
+from sheephost.system.host_etcd import DATA, HostEtcd, endpoints
+from sheephost.system.host_plan import IDENTITY
 
 
 async def metadata_status(arguments: Namespace) -> int:

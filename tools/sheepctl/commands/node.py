@@ -10,18 +10,14 @@ from functools import partial
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
-from sheepctl.setup.cluster_view import ClusterView
-from sheepctl.setup.guard import Plan, approve, execute, has_flag, recording
-from sheepctl.setup.node_work import forget_nodes, node_subject
-from sheepctl.setup.proof import Proof
-from sheepctl.setup.steps import Step
-from sheepctl.setup.stopped_drive import proof_if_stopped
-from sheepctl.setup.unfinished import Work, forget, work_record
 from sheepctl.watch import watch
-from sheepfs.api.analysis.drives import removal_command
-from sheepfs.api.classes import AUTO, set_node_class
-from sheepfs.api.client import open_client
-from sheepfs.api.nodes import (
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
+from sheepfs.admin.base.text import moment, time_of_day
+from sheepfs.admin.nodes.classes import AUTO, set_node_class
+from sheepfs.admin.nodes.drive_states import removal_command
+from sheepfs.admin.nodes.nodes import (
     drain,
     empty,
     known_nodes,
@@ -35,9 +31,6 @@ from sheepfs.api.nodes import (
     undrain,
     why_silent,
 )
-from sheepfs.api.session import Session
-from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
-from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.node_status import NodeReport
@@ -45,7 +38,14 @@ from sheepfs.core.outliers import SLOW_FACTOR
 from sheepfs.core.records import (
     MAX_WEIGHT,
 )
-from sheepfs.units import format_duration, parse_count, parse_duration, parse_number
+from sheepfs.runtime.units import format_duration, parse_count, parse_duration, parse_number
+from sheephost.drives.node_work import forget_nodes, node_subject
+from sheephost.drives.stopped_drive import proof_if_stopped
+from sheephost.plan.cluster_view import ClusterView
+from sheephost.plan.guard import Plan, approve, execute, has_flag, recording
+from sheephost.plan.proof import Proof
+from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import Work, forget, work_record
 
 
 def print_nodes(rows: list[dict[str, Any]]) -> None:

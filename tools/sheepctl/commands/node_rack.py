@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepfs.api.placement import set_rack
-from sheepfs.api.session import open_session
-from sheepfs.units import parse_count
+from sheepfs.admin.base.session import open_session
+from sheepfs.admin.nodes.placement import set_rack
+from sheepfs.runtime.units import parse_count
 
 
 async def node_rack(arguments: Namespace) -> int:

@@ -6,8 +6,8 @@ from argparse import Namespace
 from typing import Any
 
 from sheepctl.output import print_facts, print_json, print_table
-from sheepfs.api.names import find_either
-from sheepfs.api.session import ask_node, open_cluster
+from sheepfs.admin.base.names import find_either
+from sheepfs.admin.base.session import ask_node, open_cluster
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import (
@@ -23,8 +23,8 @@ from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.splitting import first_count
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.tasks import gather
-from sheepfs.units import format_size, parse_offset
+from sheepfs.runtime.tasks import gather
+from sheepfs.runtime.units import format_size, parse_offset
 from sheepfs.volume.stored_image import Image
 
 

@@ -17,9 +17,9 @@ from types import FrameType
 
 from sheepctl.quickstart.local_cluster import EBS_PORT, LocalCluster, is_mounted
 from sheepctl.quickstart.processes import StartError
-from sheepctl.setup.steps import missing_programs
-from sheepfs.api.mounts import real_path
+from sheepfs.admin.base.mounts import real_path
 from sheepfs.core.errors import TerminalError, UsageError
+from sheephost.plan.steps import missing_programs
 
 FIRST_VDI = ("vm1", "20G")
 FUSE_DEVICE = "/dev/fuse"

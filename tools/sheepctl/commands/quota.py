@@ -7,9 +7,9 @@ from dataclasses import asdict
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_list, say, size_or_dash
-from sheepfs.api import quotas
-from sheepfs.api.client import open_client
-from sheepfs.units import format_size
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.disks import quotas
+from sheepfs.runtime.units import format_size
 
 
 def _facts(quota: quotas.Quota) -> dict[str, Any]:

@@ -8,17 +8,17 @@ from argparse import Namespace
 from functools import partial
 
 from sheepctl.output import answer, say
-from sheepctl.setup.etcd_states import explain_outage
-from sheepctl.setup.host_report import add_host
-from sheepfs.api.client import open_client
-from sheepfs.api.report.cluster_parts import add_cluster
-from sheepfs.api.report.document import UNSEARCHED, BugReport
-from sheepfs.api.session import Address
-from sheepfs.api.transfer.files import STREAM, check_target, file_errors, write_file
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.session import Address
+from sheepfs.admin.health.report.cluster_parts import add_cluster
+from sheepfs.admin.health.report.document import UNSEARCHED, BugReport
+from sheepfs.admin.transfer.files import STREAM, check_target, file_errors, write_file
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.net.transport import TCP
-from sheepfs.service import find_cluster, find_identity
-from sheepfs.units import format_size, parse_since
+from sheepfs.runtime.service import find_cluster, find_identity
+from sheepfs.runtime.units import format_size, parse_since
+from sheephost.restore.etcd_states import explain_outage
+from sheephost.system.host_report import add_host
 
 CLUSTER = "the cluster"
 MOST_LINES = 1_000_000

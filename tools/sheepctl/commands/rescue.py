@@ -12,14 +12,14 @@ from sheepctl.commands.metadata import open_directories, read_export
 from sheepctl.offline.rescue_image import Range, Rescued, Scattered, folded, write_image
 from sheepctl.output import print_json, print_table, say
 from sheepctl.progress_bar import progress
-from sheepfs.api.names import mount_name
-from sheepfs.api.text import excerpt, moment, printable
-from sheepfs.api.transfer.foreign_files import check_target, new_file
+from sheepfs.admin.base.names import mount_name
+from sheepfs.admin.base.text import excerpt, moment, printable
+from sheepfs.admin.transfer.foreign_files import check_target, new_file
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, tag_of
 from sheepfs.core.metadata_export import NamedMap, named_maps
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.offline.storedmap import StoredMap, map_layers, read_map

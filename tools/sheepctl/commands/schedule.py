@@ -13,18 +13,18 @@ import trio
 
 from sheepctl.commandline.schedule import KEEP
 from sheepctl.output import answer, complain, print_list, say
-from sheepfs.api.backups.retention import Keep
-from sheepfs.api.client import open_client
-from sheepfs.api.connection import connect_async
-from sheepfs.api.hypervisor import guests
-from sheepfs.api.schedules import manage, running, status
-from sheepfs.api.services.scheduler import Scheduler
-from sheepfs.api.text import moment
-from sheepfs.feedback import SHOW_NOTE, SHOW_PROGRESS
+from sheepfs.admin.backup.schedules import manage, running, status
+from sheepfs.admin.backup.targets.retention import Keep
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.connection import connect_async
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.hypervisor import guests
+from sheepfs.admin.services.scheduler import Scheduler
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import log_to_stderr
-from sheepfs.service import notify, share_one_heap
-from sheepfs.units import format_duration, parse_duration
+from sheepfs.runtime.feedback import SHOW_NOTE, SHOW_PROGRESS
+from sheepfs.runtime.service import notify, share_one_heap
+from sheepfs.runtime.units import format_duration, parse_duration
 
 
 async def schedule_add(arguments: Namespace) -> int:

@@ -9,14 +9,20 @@ from dataclasses import asdict
 from typing import Any
 
 from sheepctl.output import answer, print_facts, print_json, print_table
-from sheepfs.api.client import open_client
-from sheepfs.api.scrub import DamagedObject, NodeScrub, get_scrub_status, scrub_state, start_scrub
-from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
-from sheepfs.api.text import excerpt, moment, printable
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
+from sheepfs.admin.base.text import excerpt, moment, printable
+from sheepfs.admin.repair.scrub import (
+    DamagedObject,
+    NodeScrub,
+    get_scrub_status,
+    scrub_state,
+    start_scrub,
+)
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import SCRUB_RATE, SCRUB_RATE_AS_LIMIT
-from sheepfs.units import format_size, parse_duration, parse_rate
+from sheepfs.runtime.units import format_size, parse_duration, parse_rate
 
 
 async def scrub_status(arguments: Namespace) -> int:

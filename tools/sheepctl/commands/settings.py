@@ -13,10 +13,8 @@ from textwrap import wrap
 from typing import Any
 
 from sheepctl.output import print_json, print_table
-from sheepfs.api.cold_pools import get_packing
-from sheepfs.api.ebs import records as ebs_records
-from sheepfs.api.session import Session, open_session
-from sheepfs.api.settings import (
+from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.settings import (
     CLASSES,
     DISKS,
     ENCRYPTION,
@@ -31,10 +29,12 @@ from sheepfs.api.settings import (
     SECURITY,
     Setting,
 )
-from sheepfs.api.text import printable
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.cold.pools import get_packing
+from sheepfs.admin.platforms.ebs import records as ebs_records
 from sheepfs.core.pools import ANY, describe_pool
 from sheepfs.core.records import SCRUB_RATE, SCRUB_RATE_AS_LIMIT
-from sheepfs.units import format_duration, format_size, parse_duration
+from sheepfs.runtime.units import format_duration, format_size, parse_duration
 
 VALUE_COLUMNS = 12
 """A longer value continues on the next line, so that the table fits 100 columns."""

@@ -20,15 +20,15 @@ from sheepctl.output import (
     report_done_on_error,
     size_or_dash,
 )
-from sheepfs.api import snapshots
-from sheepfs.api.analysis.ancestry import draw
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.names import tag_in
-from sheepfs.api.text import moment, printable
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.names import tag_in
+from sheepfs.admin.base.text import moment, printable
+from sheepfs.admin.disks import snapshots
+from sheepfs.admin.disks.ancestry import draw
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError
 from sheepfs.core.names import check_tag, full_name, split_name
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.units import format_size, parse_until
+from sheepfs.runtime.units import format_size, parse_until
 
 NONE_YET = "No snapshots yet. Take one: sheepctl vdi snapshot vm1 --tag daily"
 

@@ -6,12 +6,12 @@ import time
 from typing import Any
 
 from sheepctl.output import print_facts, print_json
-from sheepfs.api import snapshots
-from sheepfs.api.client import Client
-from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.text import moment
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.records import SnapshotInfo
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.disks import snapshots
 from sheepfs.core.pools import ANY
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 
 def snapshot_facts(snapshot: SnapshotInfo) -> dict[str, Any]:

@@ -9,9 +9,9 @@ import trio
 
 from sheepctl.output import print_json, print_table
 from sheepctl.watch import watch
-from sheepfs.api.client import open_client
-from sheepfs.api.text import printable
-from sheepfs.api.traffic import TrafficMonitor
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.health.history.traffic import TrafficMonitor
 from sheepfs.core.traffic import KINDS
 
 _COLUMNS = (

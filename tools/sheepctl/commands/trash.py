@@ -5,12 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer, print_list, size_or_dash
-from sheepfs.api import trash, vdis
-from sheepfs.api.client import open_client
-from sheepfs.api.disks import trash_facts
-from sheepfs.api.image_disks import name_like
-from sheepfs.api.names import mount_name
-from sheepfs.api.text import moment
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.names import mount_name
+from sheepfs.admin.base.text import moment
+from sheepfs.admin.disks import trash, vdis
+from sheepfs.admin.disks.image_disks import name_like
+from sheepfs.admin.disks.steps import trash_facts
 from sheepfs.core.errors import UsageError
 
 

@@ -8,9 +8,10 @@ from argparse import Namespace
 from pathlib import Path
 
 from sheepctl.output import answer
-from sheepctl.setup import host_etcd, steps
-from sheepctl.setup.host_plan import EXPORT, FOLLOW
 from sheepfs.core.errors import UsageError
+from sheephost.plan import steps
+from sheephost.system import host_etcd
+from sheephost.system.host_plan import EXPORT, FOLLOW
 
 _SOURCE = Path(steps.__file__).with_name("units")
 _PROGRAMS_IN_SOURCE = "/opt/sheepfs/.venv/bin"

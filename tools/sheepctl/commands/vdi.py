@@ -23,10 +23,12 @@ from sheepctl.commands.addressing import (
 )
 from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
-from sheepfs.api import disk_classes, image_disks, snapshots, vdis
-from sheepfs.api.analysis.moves import describe_move
-from sheepfs.api.client import Client, open_client
-from sheepfs.api.disks import (
+from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.names import snapshot_name, tag_in
+from sheepfs.admin.base.records import Deleted, SnapshotInfo, SpaceUsed, VdiCold, VdiInfo
+from sheepfs.admin.base.text import command, moment, printable
+from sheepfs.admin.disks import image_disks, snapshots, vdis
+from sheepfs.admin.disks.steps import (
     read_bandwidth,
     read_iops,
     say_cold_policy,
@@ -34,10 +36,9 @@ from sheepfs.api.disks import (
     vdi_facts,
     vdi_size,
 )
-from sheepfs.api.names import snapshot_name, tag_in
-from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, VdiCold, VdiInfo
-from sheepfs.api.text import command, moment, printable
-from sheepfs.api.vdis import Ref
+from sheepfs.admin.disks.vdis import Ref
+from sheepfs.admin.nodes import disk_classes
+from sheepfs.admin.nodes.moves import describe_move
 from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import pool_of_layer
@@ -45,7 +46,7 @@ from sheepfs.core.names import check_copies, check_tag, check_vdi_name, full_nam
 from sheepfs.core.pools import ANY, class_of_pool, describe_pool
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
-from sheepfs.units import format_size, is_relative, parse_new_size
+from sheepfs.runtime.units import format_size, is_relative, parse_new_size
 
 
 def _facts(vdi: VdiInfo) -> dict[str, Any]:
@@ -383,7 +384,7 @@ async def _agent_socket(arguments: Namespace, disks: list[VdiInfo]) -> str | Non
     given: str | Literal[True] | None = arguments.freeze
     if given is not True:
         return given
-    from sheepfs.api.hypervisor.guests import Hypervisor  # Late: completion lists disks.
+    from sheepfs.admin.hypervisor.guests import Hypervisor  # Late: completion lists disks.
 
     return await Hypervisor().socket_for(disks)
 
@@ -429,7 +430,7 @@ async def vdi_clone(arguments: Namespace) -> int:
         if chosen is None:
             await disk_classes.note_other_default(client, made)
         await vdis.note_similar_name(client, new)
-        from sheepfs.api.cold_policies import note_clone  # Late: completion lists disks.
+        from sheepfs.admin.cold.policies import note_clone  # Late: completion lists disks.
 
         origin = source.id if isinstance(source, VdiInfo) else source.vdi_id
         await note_clone(client, origin, made)

@@ -7,11 +7,12 @@ from dataclasses import asdict
 
 from sheepctl.commands.addressing import find_vdi
 from sheepctl.output import answer
-from sheepfs.api import cold_policies, cold_pools, vdis
-from sheepfs.api.client import open_client
-from sheepfs.api.disks import say_cold_policy
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.cold import policies, pools
+from sheepfs.admin.disks import vdis
+from sheepfs.admin.disks.steps import say_cold_policy
 from sheepfs.core.errors import UsageError
-from sheepfs.units import parse_duration
+from sheepfs.runtime.units import parse_duration
 
 
 async def vdi_cold(arguments: Namespace) -> int:
@@ -22,13 +23,13 @@ async def vdi_cold(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         vdi = await find_vdi(client, arguments, arguments.name)
         if pool is None:
-            policy = await cold_policies.get_policy(client, vdi.id)
+            policy = await policies.get_policy(client, vdi.id)
         else:
             policy = await vdis.set_cold(
                 client, vdi.id, pool, after_s=after_s, now=arguments.now, wait=not arguments.no_wait
             )
     lines = [f"{vdi.name}: {say_cold_policy(policy)}"]
-    if arguments.now or pool == cold_pools.NONE:
+    if arguments.now or pool == pools.NONE:
         done = "packed" if arguments.now else "unpacked"
         lines.append(f"Its data is {'being ' * arguments.no_wait}{done}: see sheepctl vdi info")
     return answer(arguments, {"name": vdi.name, **asdict(policy)}, *lines)

@@ -12,12 +12,12 @@ from typing import Any, TypeAlias
 
 from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.output import print_json, print_table
-from sheepfs.api.session import open_cluster
-from sheepfs.api.text import printable
-from sheepfs.api.transfer.access import Access
-from sheepfs.api.transfer.backup import BackedUp, Restored, backup, restore
-from sheepfs.api.transfer.files import STREAM
-from sheepfs.api.transfer.images import (
+from sheepfs.admin.base.session import open_cluster
+from sheepfs.admin.base.text import printable
+from sheepfs.admin.transfer.access import Access
+from sheepfs.admin.transfer.backup import BackedUp, Restored, backup, restore
+from sheepfs.admin.transfer.files import STREAM
+from sheepfs.admin.transfer.images import (
     Differences,
     Exported,
     Imported,
@@ -25,8 +25,8 @@ from sheepfs.api.transfer.images import (
     export_image,
     import_image,
 )
-from sheepfs.service import share_one_heap
-from sheepfs.units import format_size
+from sheepfs.runtime.service import share_one_heap
+from sheepfs.runtime.units import format_size
 
 Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 

@@ -12,13 +12,13 @@ import trio
 
 from sheepctl.commands.backup import opened_target, tune_malloc
 from sheepctl.output import answer, print_list
-from sheepfs.api.backup_state.vm_labels import repeated, vm_label
-from sheepfs.api.client import open_client
-from sheepfs.api.text import moment, printable, some_of
-from sheepfs.api.transfer.files import file_errors
-from sheepfs.api.vms import defining, listing, restoring, saved
+from sheepfs.admin.backup.state.vm_labels import repeated, vm_label
+from sheepfs.admin.backup.vms import defining, listing, restoring, saved
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.text import moment, printable, some_of
+from sheepfs.admin.transfer.files import file_errors
 from sheepfs.core.errors import UsageError
-from sheepfs.units import format_size
+from sheepfs.runtime.units import format_size
 
 _EXACT = "%Y-%m-%d %H:%M:%S"
 

@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
-from sheepfs.api.transfer.file_copy import pwrite_all
+from sheepfs.admin.transfer.file_copy import pwrite_all
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, describe_oid
 from sheepfs.core.runs import ranges
-from sheepfs.feedback import Moved
+from sheepfs.runtime.feedback import Moved
 from storaged.offline.salvage import Salvage, Salvaged
 from storaged.offline.storedmap import StoredMap
 

@@ -25,11 +25,11 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.quickstart.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
-from sheepfs import durable, mountinfo
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import ETCD_PEER, Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
+from sheepfs.runtime import durable, mountinfo
 
 START_S = 120.0
 """For a program to be ready, on a busy machine too. One that exits is reported at once."""

@@ -1,0 +1,1 @@
+"""Operations on disks, snapshots and the trash, with their limits, attributes and quotas."""

@@ -1,0 +1,1 @@
+from sheepfs.admin.health.alerts.receivers import *

@@ -1,0 +1,1 @@
+from sheepfs.admin.repair.damage import *

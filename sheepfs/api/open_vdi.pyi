@@ -1,0 +1,1 @@
+from sheepfs.admin.disks.open_vdi import *

@@ -1,0 +1,1 @@
+from sheepfs.admin.backup.schedules.manage import *

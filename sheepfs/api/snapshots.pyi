@@ -1,0 +1,1 @@
+from sheepfs.admin.disks.snapshots import *

@@ -1,0 +1,1 @@
+from sheepfs.admin.backup.vms.listing import *

@@ -1,0 +1,1 @@
+"""What a daemon observes and reports: its drive's health, its peers, metrics and history."""

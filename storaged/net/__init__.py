@@ -1,0 +1,1 @@
+"""The daemon's port: accepting clients, decoding their requests, and queuing these by disk."""

@@ -1,0 +1,1 @@
+"""Block devices: what is on them, LUKS headers and keys, and crypttab."""

@@ -1,0 +1,1 @@
+"""What all procedures share: steps, plans, consent, proofs, and the record of unfinished work."""

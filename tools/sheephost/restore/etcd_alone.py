@@ -1,0 +1,196 @@
+"""Turning one member's data into an etcd that has no other members.
+
+This uses `etcd --force-new-cluster`, which every version has, and not a restore of a snapshot. The
+etcd keeps its id, and records the other members as removed. So a former member that comes back
+stops as soon as it reaches a current one, instead of forming a second etcd with its old peers.
+Only a member without its log needs a restore first (`etcd_database`), and so gets a new id.
+
+Always holds:
+- All work is done on a copy. So no interruption leaves an etcd that runs alone, but has not begun
+  its timeline.
+- The option is never in etcd's settings, where it would drop the members again at each start.
+- The etcd that runs here reaches no other member, no other host reaches it, and it ends with this
+  process.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+import trio
+
+from sheepfs.admin.base.session import Address, open_session, open_store
+from sheepfs.core.errors import TerminalError, UnreachableError
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.metadata.etcd_identity import RUNBOOK
+from sheepfs.recovery import procedure, sources
+from sheepfs.runtime.syscalls import exchange
+from sheephost.plan.steps import run, sync
+from sheephost.restore.etcd_database import add_missing_log
+from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
+from sheephost.system.host_etcd import (
+    DATA,
+    READY_S,
+    HostEtcd,
+    check_room,
+    endpoints,
+    place_for_former_data,
+)
+
+_AS_ETCD = ("setpriv", "--reuid=etcd", "--regid=etcd", "--init-groups", "--pdeathsig=KILL")
+_QUOTA_BYTES = 8 << 30
+"""The most that etcd advises, so that this short run raises no lasting alarm."""
+
+
+@asynccontextmanager
+async def trial(identity: Path, cluster: str) -> AsyncIterator[Address]:
+    """Serve a temporary copy of this host's member. Raises TerminalError: it does not start."""
+    try:
+        copy = _copy()
+        add_missing_log(copy, identity)
+        async with _running(copy, identity, cluster) as where:
+            yield where
+    finally:
+        shutil.rmtree(DATA / "copy", ignore_errors=True)
+
+
+async def examine(identity: Path, cluster: str) -> tuple[sources.Copy, Witnesses]:
+    """Return what this host's member holds, and what the nodes say of it. Raises SheepError."""
+    async with trial(identity, cluster) as where, open_session(where) as session:
+        held = await sources.of_etcd(session.store, session.keys, "this host's member of etcd")
+        return held, await ask_witnesses(session)
+
+
+def keep_copy() -> None:
+    """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
+    HostEtcd.stop()
+    copy = _copy()
+    sync(*copy.rglob("*"))
+    run("mv", "--no-target-directory", copy / "member", place_for_former_data())
+    copy.rmdir()
+    sync(DATA)
+
+
+async def drop_other_members(identity: Path, cluster: str) -> None:
+    """Make this host's stopped member the only one. It can be repeated. Raises SheepError."""
+    try:
+        copy = _copy()
+        add_missing_log(copy, identity)
+        async with _running(copy, identity, cluster) as where:
+            async with open_session(where) as session:
+                witnesses = await ask_witnesses(session)
+                await procedure.continue_member(session.store, session.keys, witnesses, time.time())
+            await _take_snapshot(where, copy)
+        sync(*(copy / "member").rglob("*"), copy / "member")
+        _swap_in(copy / "member")
+    finally:
+        shutil.rmtree(DATA / "copy", ignore_errors=True)
+
+
+def _swap_in(prepared: Path) -> None:
+    try:
+        exchange(prepared, DATA / "member")
+    except OSError:
+        # The file system cannot swap names. A crash in between leaves no member, which is safe.
+        run("mv", "--no-target-directory", DATA / "member", place_for_former_data())
+        run("mv", "--no-target-directory", prepared, DATA / "member")
+    sync(DATA)
+
+
+async def _take_snapshot(where: Address, data: Path) -> None:
+    async with open_store(where) as (store, _):
+        # After a crash, the database can have a last change that etcd has now cut from its log.
+        # With a snapshot after that point, new members get the database, and not the log.
+        before = _last_snapshot(data)
+        with trio.move_on_after(READY_S):
+            while _last_snapshot(data) == before:
+                await store.grant(1)  # This adds an entry to the log, and changes no key.
+            await store.grant(1)  # etcd syncs its log only for a new entry.
+            return
+        raise TerminalError("etcd has taken no snapshot: run this command again")
+
+
+def _last_snapshot(data: Path) -> str:
+    return max((file.name for file in data.glob("member/snap/*.snap")), default="")
+
+
+def _copy() -> Path:
+    """Return a data directory with a copy of the member."""
+    copy = DATA / "copy"
+    shutil.rmtree(copy, ignore_errors=True)
+    check_room()
+    copy.mkdir(mode=0o700)
+    run("chown", f"--reference={DATA / 'member'}", copy)
+    run("cp", "--archive", DATA / "member", copy)
+    return copy
+
+
+@asynccontextmanager
+async def _running(data: Path, identity: Path, cluster: str) -> AsyncIterator[Address]:
+    where = Address(endpoints(["127.0.0.1"], _free_port()), cluster)
+    with tempfile.TemporaryFile() as log, _launch(data, identity, where.etcd, log) as process:
+        try:
+            if not await _comes_up(process, where):
+                raise TerminalError(
+                    f"etcd does not start with this host's data ({_last_words(log)}). Try another"
+                    f" host's member, or see {RUNBOOK}"
+                )
+            yield where
+        finally:
+            process.kill()
+
+
+def _launch(data: Path, identity: Path, url: str, log: IO[bytes]) -> subprocess.Popen[bytes]:
+    options = {
+        "data-dir": data,
+        "listen-client-urls": url,
+        "advertise-client-urls": url,
+        # A socket in the data directory. Without a certificate for peers, it cannot dial any.
+        "listen-peer-urls": "unix://localhost:0",
+        "client-cert-auth": "true",
+        "trusted-ca-file": identity / AUTHORITY,
+        "cert-file": identity / CERTIFICATE,
+        "key-file": identity / KEY,
+        "snapshot-count": 1,
+        "quota-backend-bytes": _QUOTA_BYTES,
+    }
+    line = [*_AS_ETCD, "etcd", "--force-new-cluster", *(f"--{n}={v}" for n, v in options.items())]
+    # etcd 3.4 needs the second variable on arm64, and ignores it elsewhere.
+    environment = {"PATH": os.environ.get("PATH", os.defpath), "ETCD_UNSUPPORTED_ARCH": "arm64"}
+    try:
+        return subprocess.Popen(line, cwd=data, env=environment, stdout=log, stderr=log)
+    except OSError as error:
+        raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
+
+
+async def _comes_up(process: subprocess.Popen[bytes], where: Address) -> bool:
+    async with open_store(where) as (store, keys):
+        with trio.move_on_after(READY_S):
+            while process.poll() is None:
+                with suppress(UnreachableError):
+                    await store.get(keys.config)
+                    return True
+                await trio.sleep(0.1)
+    return False
+
+
+def _last_words(log: IO[bytes]) -> str:
+    """Return the line that says why etcd has ended; a stack trace may follow it."""
+    log.seek(0)
+    lines = log.read().decode(errors="replace").splitlines() or ["it gave no reason"]
+    return next((line for line in lines if line.startswith("panic:")), lines[-1])[:300]
+
+
+def _free_port() -> int:
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])

@@ -1,0 +1,571 @@
+"""This host's member of the cluster's etcd, secured with certificates.
+
+Always holds:
+- Debian starts etcd at installation as a cluster of one. Its data is removed only if it has no keys
+  and nobody has configured it.
+- The settings let etcd start without data only while `begin` or `join` runs. A member that has lost
+  its data would otherwise found an empty etcd, or vote without remembering what it has agreed to.
+- A new member joins as a learner, so one that fails to start never costs the quorum.
+- A dead member is removed before its replacement joins: etcd still counts it, and accepts no other
+  in its place. A live one stays until its own host leaves.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import shutil
+import socket
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.identity.credentials import ETCD_PEER
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.runtime.units import format_size
+from sheephost.machine import config_files
+from sheephost.machine.config_files import with_settings, without_settings
+from sheephost.plan.steps import UNITS, run, sync, write
+
+SETTINGS = Path("/etc/default/etcd")
+DATA = Path("/var/lib/etcd/default")
+CLIENTS, PEERS = 2379, 2380
+MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs cluster.\n"
+READY_S = 60.0
+STARTS_WITHIN_S = 30.0
+"""A host that joins is listed as a learner a moment before its etcd listens."""
+DROP_IN = "etcd.service.d/sheepfs.conf"
+_DROP_IN_SOURCE = Path(__file__).with_name("etcd-drop-in.conf")
+LOG_FILE_BYTES = 64_000_000
+"""etcd allocates its log in files of this size, and one more in advance."""
+_SNAPSHOT_COUNT = "1000"
+"""Changes between two of etcd's snapshots; its default is 100,000. etcd 3.5.1 to 3.5.19 do not
+write a learner's promotion to their database. etcd 3.6 repairs that from the last snapshot, and
+does not start if two learners remain. Source: etcd-io/etcd, `SyncLearnerPromotionIfNeeded`."""
+
+
+class Ports(NamedTuple):
+    """Where etcd listens, on all of its hosts: for programs, and for the other members."""
+
+    clients: int = CLIENTS
+    peers: int = PEERS
+
+
+DEFAULT_PORTS = Ports()
+
+
+class HostEtcd:
+    """The member on this host.
+
+    Args:
+        address: of this host.
+        identity: directory of this host's certificate, which etcd uses, too.
+        ports: a member that joins takes the port for peers from the others.
+    """
+
+    def __init__(self, address: str, identity: Path, ports: Ports = DEFAULT_PORTS) -> None:
+        self.address = address
+        self._identity = identity
+        self.ports = ports
+
+    @property
+    def _peer(self) -> str:
+        return f"https://{_bracketed(self.address)}:{self.ports.peers}"
+
+    def peer_entry(self) -> tuple[str, str]:
+        """Return the name and the URL by which the other members know it."""
+        return _name(), self._peer
+
+    def is_running(self) -> bool:
+        """Return whether it runs as a member of a sheepfs cluster's etcd."""
+        return self.is_ours() and _is_settled() and self.serves([self.address])
+
+    def serves(self, hosts: Sequence[str]) -> bool:
+        """Return whether etcd on one of these hosts answers a read, which needs a majority."""
+        try:
+            self._etcdctl(hosts, "get", "/sheepfs/")
+        except TerminalError:
+            return False
+        return True
+
+    @staticmethod
+    def has_data() -> bool:
+        """Return whether it has its log and its database. A failed start makes only a database."""
+        return any(DATA.glob("member/wal/*.wal")) and (DATA / "member/snap/db").exists()
+
+    @classmethod
+    def settle(cls) -> None:
+        """Keep it from ever starting without data. The package's postinst does the same."""
+        if cls.is_ours() and not _is_settled():
+            config_files.save(SETTINGS, _settled(config_files.read(SETTINGS)))
+
+    @staticmethod
+    def is_ours() -> bool:
+        """Return whether its settings are those that `begin` or `join` wrote."""
+        return MARK.strip() in config_files.read(SETTINGS)
+
+    @classmethod
+    def here(cls, identity: Path) -> HostEtcd | None:
+        """Return the member configured on this host, running or not; None if there is none."""
+        lines = config_files.lines(config_files.read(SETTINGS)) if cls.is_ours() else []
+        pairs = (line.strip().partition("=") for line in lines)
+        settings = {name: value for name, _, value in pairs}
+        if "ETCD_ADVERTISE_CLIENT_URLS" not in settings:
+            return None
+        clients, peers = (
+            urlsplit(settings.get(f"ETCD_{name}_URLS", "").partition(",")[0])
+            for name in ("ADVERTISE_CLIENT", "INITIAL_ADVERTISE_PEER")
+        )
+        ports = Ports(clients.port or CLIENTS, peers.port or PEERS)
+        return cls(clients.hostname or "", identity, ports)
+
+    def at_former_address(self) -> HostEtcd | None:
+        """Return the member configured on this host, if it has another address than this one."""
+        member = self.here(self._identity)
+        return member if member and member.address != self.address else None
+
+    def refuse_others(self) -> None:
+        """Raise UsageError if etcd on this host is in use for something else."""
+        if self.is_ours():
+            return
+        text = config_files.read(SETTINGS)
+        # Debian's unit passes DAEMON_ARGS to etcd, where they would compete with our settings.
+        if _names_for_etcd(text) or re.search(r"(?m)^\s*DAEMON_ARGS=[\"' ]*-", text):
+            raise UsageError(
+                f"{SETTINGS} has settings: this host has an etcd for something else. If it is not"
+                " needed, remove them and its data; or use another host"
+            )
+        if _has_keys():
+            raise UsageError(
+                "the etcd on this host has keys in it: somebody uses it. If they are not needed:"
+                f" systemctl stop etcd && rm -rf {DATA}"
+            )
+
+    def begin(self) -> None:
+        """Start it as the only member of a new etcd."""
+        # etcd derives its ids from the token. With the same ids, members of a former etcd at these
+        # addresses would take the new one for their own.
+        self._start({}, "new", INITIAL_CLUSTER_TOKEN=secrets.token_hex(16))
+        self._wait_for_answer()
+
+    def join(self, others: Sequence[str], replaced: str = "") -> None:
+        """Start it as a new member of the etcd on other hosts.
+
+        Args:
+            replaced: address of a member's host that is gone for good, or will leave later; or
+                this host's own former address.
+        """
+        former = self.at_former_address()
+        if former or not self.is_ours():
+            self.check_version(others)
+        if former:
+            # Unlike `retire`, this asks first: the others may need its vote for the removal.
+            former._remove_own(others)
+            former.set_aside()
+        for member in self.list(others)[:1]:
+            self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
+        if former or not self.is_ours():
+            self.remove_dead(others, {self.address, replaced})
+        elif not (self.has_data() and self._own_entries(others)):
+            self.retire(others)
+        elif self.serves([self.address]):
+            self.settle()
+            return
+        for member in self.list(others):
+            if member.get("name") == _name() and self._peer not in member["peerURLs"]:
+                raise UsageError(
+                    f"another host is called {_name()}, too, and etcd tells hosts apart by their"
+                    " names: rename this one (hostnamectl set-hostname NAME), and join again"
+                )
+        with suppress(TerminalError):  # Another host that joins may remove them first.
+            self.remove_stopped_learners(others, STARTS_WITHIN_S)
+        # etcd refuses new members for a few seconds after one has joined.
+        self._wait("etcd to add this host", lambda: self._announce(others))
+        there = {
+            member["name"]: member["peerURLs"][0]
+            for member in self.list(others)
+            if member.get("name") and self._peer not in member["peerURLs"]
+        }
+        had_data = self.is_ours() and self.has_data()
+        try:
+            self._start(there, "existing")
+        except TerminalError as error:
+            error.add_note("`journalctl -u etcd` says why")
+            if had_data:  # Never within `metadata rejoin`, which has set the data aside.
+                error.add_note("if etcd's data here is damaged, run: sheepctl metadata rejoin")
+            raise
+        # A learner serves no clients until it is promoted.
+        self._wait("etcd on this host to have what the others have", lambda: self._promote(others))
+        self._wait_for_answer()
+
+    def check_version(self, others: Sequence[str]) -> None:
+        """Raise TerminalError if this host's etcd is too old to become a new member.
+
+        etcd runs at the lowest minor version of its members, and admits no older one. This host's
+        present member and dead ones do not count: the version rises as soon as they are removed.
+        """
+        versions = self._versions_of_others(others)
+        if not versions:
+            return
+        own, lowest = _minor_version(run("etcd", "--version")), min(versions)
+        if own < lowest:
+            has, needs = (f"{major}.{minor}" for major, minor in (own, lowest))
+            raise TerminalError(
+                f"this host has etcd {has}, but the other members run version {needs}, and etcd"
+                f" admits no older member. First upgrade etcd on this host to {needs}. Debian 12"
+                " has etcd 3.4, and Debian 13 has 3.5"
+            )
+
+    def _versions_of_others(self, others: Sequence[str]) -> set[tuple[int, int]]:
+        """Return the versions of all members that answer, also of those not named in `others`."""
+        hosts = {urlsplit(member["peerURLs"][0]).hostname or "" for member in self.list(others)}
+        own = {self.address, (self.at_former_address() or self).address}
+        versions = set()
+        for host in sorted(hosts - own):
+            with suppress(TerminalError):
+                status = self._etcdctl([host], "endpoint", "status", "--write-out=json")
+                versions.add(_minor_version(json.loads(status)[0]["Status"]["version"]))
+        return versions
+
+    def leave(self, others: Sequence[str]) -> None:
+        """Remove this member from etcd and stop it. Raises TerminalError: the others need it."""
+        self._remove_own(others)
+        self.end()
+
+    def retire(self, others: Sequence[str]) -> None:
+        """Remove this member from etcd and set its data aside, so that a new one can join here.
+
+        Raises TerminalError: the others have no majority, or would not admit a new member here.
+        """
+        if not self.serves(others):
+            raise TerminalError(
+                "etcd does not work on the other hosts: see `sheepctl cluster status`"
+            )
+        self.check_version(others)
+        self.stop()
+        # If this member was the leader, the others first have to elect another.
+        self._wait("etcd to remove this host's member", lambda: self._remove_own(others))
+        self.set_aside()
+
+    def _remove_own(self, others: Sequence[str]) -> None:
+        for member in self._own_entries(others):
+            self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
+
+    def _own_entries(self, others: Sequence[str]) -> Sequence[dict[str, Any]]:
+        return [member for member in self.list(others) if self._peer in member["peerURLs"]]
+
+    @staticmethod
+    def stop() -> None:
+        """Stop it at once. Without a majority, etcd ignores a polite request for 90 seconds."""
+        run("systemctl", "stop", "--no-block", "etcd")
+        with suppress(TerminalError):  # It has no process.
+            run("systemctl", "kill", "--signal=KILL", "etcd")
+        run("systemctl", "stop", "etcd")
+
+    def start_alone(self) -> None:
+        """Start it after `etcd_alone` has dropped the other voters. Raises TerminalError."""
+        self.settle()
+        run("systemctl", "enable", "etcd")
+        run("systemctl", "start", "etcd")
+        self._wait_for_answer()
+        self.remove_stopped_learners([self.address])
+
+    def remove_stopped_learners(self, hosts: Sequence[str], patience_s: float = 0.0) -> None:
+        """Remove what another host's abandoned join has left: etcd admits one learner at a time.
+
+        Args:
+            patience_s: a learner stays if it starts within this time.
+        """
+        stopped, until = self._stopped_learners(hosts), time.monotonic() + patience_s
+        while stopped and time.monotonic() < until:
+            time.sleep(0.5)
+            stopped &= self._stopped_learners(hosts)
+        for learner in stopped:
+            self._etcdctl(hosts, "member", "remove", f"{learner:x}")
+
+    def _stopped_learners(self, hosts: Sequence[str]) -> set[int]:
+        peers = {
+            member["ID"]: urlsplit(member["peerURLs"][0])
+            for member in self.list(hosts)
+            if member.get("isLearner") and self._peer not in member["peerURLs"]
+        }
+        return {n for n, at in peers.items() if not listens(at.hostname or "", at.port or PEERS)}
+
+    @classmethod
+    def set_aside(cls) -> None:
+        """Stop it, and move its data to `place_for_former_data`. Raises TerminalError."""
+        cls.stop()
+        cls.settle()
+        if (data := DATA / "member").exists():
+            run("mv", "--no-target-directory", data, place_for_former_data())
+            sync(DATA)
+
+    @staticmethod
+    def end() -> None:
+        """Stop it for good and delete its data, with which it could never rejoin."""
+        run("systemctl", "disable", "--now", "etcd")
+        _remove_drop_in()
+        shutil.rmtree(DATA, ignore_errors=True)
+        _remove_settings()
+        sync(DATA.parent, SETTINGS.parent)
+
+    def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
+        """Return the members that etcd on these hosts knows, as `etcdctl -w json` prints them."""
+        found: list[dict[str, Any]] = json.loads(
+            self._etcdctl(hosts, "member", "list", "--write-out=json")
+        )["members"]
+        return found
+
+    def _start(self, others: Mapping[str, str], state: str, **more: str) -> None:
+        self.stop()
+        if not self.is_ours():
+            shutil.rmtree(DATA, ignore_errors=True)
+            # Before the settings say that whatever data is there is ours.
+            sync(DATA.parent)
+        members = {**others, _name(): self._peer}
+        clients = endpoints([self.address], self.ports.clients)
+        files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}
+        settings = {
+            "NAME": _name(),
+            "LISTEN_PEER_URLS": self._peer,
+            "INITIAL_ADVERTISE_PEER_URLS": self._peer,
+            "LISTEN_CLIENT_URLS": f"{clients},https://127.0.0.1:{self.ports.clients}",
+            "ADVERTISE_CLIENT_URLS": clients,
+            "INITIAL_CLUSTER": ",".join(f"{name}={url}" for name, url in members.items()),
+            "INITIAL_CLUSTER_STATE": state,
+            **more,
+            "SNAPSHOT_COUNT": _SNAPSHOT_COUNT,
+            "AUTO_COMPACTION_RETENTION": "1h",
+            "CLIENT_CERT_AUTH": "true",
+            "PEER_CLIENT_CERT_AUTH": "true",
+            "PEER_CERT_ALLOWED_HOSTNAME": ETCD_PEER,
+            **{name: str(self._identity / file) for name, file in files.items()},
+            **{f"PEER_{name}": str(self._identity / file) for name, file in files.items()},
+        }
+        # The operator may have added settings, such as a larger quota.
+        text = config_files.read(SETTINGS)
+        if not self.is_ours():
+            text = config_files.with_line(text, MARK.strip())
+        text = with_settings(text, {f"ETCD_{name}": value for name, value in settings.items()})
+        try:
+            config_files.save(SETTINGS, text)
+            run("systemctl", "enable", "etcd")
+            run("systemctl", "start", "etcd")
+        finally:
+            self.settle()
+
+    def remove_dead(self, others: Sequence[str], addresses: Collection[str]) -> None:
+        """Remove the members at these addresses, unless they answer.
+
+        Raises TerminalError: one of them is still running on this host.
+        """
+        for member in self.list(others):
+            hosts = {urlsplit(url).hostname or "" for url in member["peerURLs"]} & set(addresses)
+            # A nameless member never started. At our address it is from an earlier attempt.
+            if hosts and (member.get("name") or self.address not in hosts):
+                if not self._answers(host := hosts.pop()):
+                    self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
+                elif host == self.address:
+                    raise TerminalError(
+                        f"etcd on this host is a member already, but {SETTINGS} is not what"
+                        " sheepctl wrote: `sheepctl leave` ends it"
+                    )
+
+    def _answers(self, host: str) -> bool:
+        try:
+            return bool(self.list([host]))
+        except TerminalError:
+            return False
+
+    def _announce(self, others: Sequence[str]) -> None:
+        """Add this member as a learner. Raises TerminalError: etcd accepts none right now."""
+        if not any(self._peer in member["peerURLs"] for member in self.list(others)):
+            as_what = ("--learner", f"--peer-urls={self._peer}")
+            self._etcdctl(others, "member", "add", _name(), *as_what)
+
+    def _promote(self, others: Sequence[str]) -> None:
+        """Promote this member to a voter. Raises TerminalError: it is not in sync yet."""
+        members = self.list(others)
+        # Not only `others`: etcd's leader may be the live host that this one is going to replace.
+        urls = (member["peerURLs"][0] for member in members if not member.get("isLearner"))
+        voters = [urlsplit(url).hostname or "" for url in urls]
+        for member in members:
+            if self._peer in member["peerURLs"] and member.get("isLearner"):
+                self._ask_each(voters, "member", "promote", f"{member['ID']:x}")
+
+    def _ask_each(self, hosts: Sequence[str], *arguments: str) -> None:
+        """Try each host in turn until one succeeds. Raises TerminalError: none does.
+
+        Some requests must go straight to etcd's leader: forwarding loses the user.
+        """
+        for number, host in enumerate(hosts, 1):
+            try:
+                self._etcdctl([host], *arguments)
+                return
+            except TerminalError:
+                if number == len(hosts):
+                    raise
+
+    def _wait_for_answer(self) -> None:
+        self._wait("etcd on this host to answer", lambda: self.list([self.address]))
+
+    @staticmethod
+    def _wait(what: str, attempt: Callable[[], object]) -> None:
+        until = time.monotonic() + READY_S
+        while True:
+            try:
+                attempt()
+                return
+            except TerminalError as error:
+                if time.monotonic() > until:
+                    raise TerminalError(f"waited {READY_S:.0f} s for {what}: {error}") from error
+                time.sleep(0.5)
+
+    def _etcdctl(self, hosts: Sequence[str], *arguments: str) -> str:
+        where = endpoints(hosts, self.ports.clients)
+        return run(
+            *("etcdctl", f"--endpoints={where}", "--command-timeout=5s"),
+            *(f"--cacert={self._identity / AUTHORITY}", f"--cert={self._identity / CERTIFICATE}"),
+            *(f"--key={self._identity / KEY}", *arguments),
+            ETCDCTL_API="3",
+        )
+
+
+def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
+    """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
+    return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
+
+
+def listens(host: str, port: int) -> bool:
+    """Return whether a host accepts connections at a port."""
+    try:
+        socket.create_connection((host, port), timeout=2).close()
+    except OSError:
+        return False
+    return True
+
+
+def check_room() -> None:
+    """Raise TerminalError unless a second member's data fits beside that of this one."""
+    needed = 2 * LOG_FILE_BYTES + sum(file.stat().st_size for file in DATA.glob("member/*/*"))
+    place = next(path for path in (DATA, *DATA.parents) if path.exists())
+    if shutil.disk_usage(place).free < needed:
+        raise TerminalError(
+            f"this needs {format_size(needed)} free in {place}. Make room first: a member that"
+            " has only run out of room then starts by itself"
+        )
+
+
+def place_for_former_data() -> Path:
+    """Return an unused name for a member's former data.
+
+    It is inside etcd's directory, so that whatever erases etcd's secrets erases these too.
+    """
+    number = 1
+    while (place := DATA / f"former-{number}").exists():
+        number += 1
+    return place
+
+
+def _settled(text: str) -> str:
+    """Return settings with which etcd may only join, and knows nobody whom it could join."""
+    changes = {"ETCD_INITIAL_CLUSTER_STATE": "existing"}
+    if "ETCD_SNAPSHOT_COUNT" not in _names_for_etcd(text):
+        changes["ETCD_SNAPSHOT_COUNT"] = _SNAPSHOT_COUNT
+    return with_settings(without_settings(text, ["ETCD_INITIAL_CLUSTER"]), changes)
+
+
+def _is_settled() -> bool:
+    text = config_files.read(SETTINGS)
+    return text == _settled(text)
+
+
+def _names_for_etcd(text: str) -> set[str]:
+    return {name for name in config_files.setting_names(text) if name.startswith("ETCD_")}
+
+
+def _remove_settings() -> None:
+    """Remove the member's settings and our mark. Other lines stay, such as Debian's comments."""
+    text = config_files.read(SETTINGS)
+    lines = config_files.lines(without_settings(text, _names_for_etcd(text)))
+    left = "".join(line for line in lines if MARK.strip() not in line)
+    if left or SETTINGS.is_symlink():
+        config_files.save(SETTINGS, left)
+    else:
+        SETTINGS.unlink(missing_ok=True)
+
+
+def check_unit() -> None:
+    """Raise UsageError unless etcd's unit is like Debian's.
+
+    Another would ignore our settings and start without certificates, and `refuse_others` would not
+    see whose data it has.
+    """
+    units = [path for directory in UNITS if (path := directory / "etcd.service").exists()]
+    if not units:
+        raise UsageError("there is no etcd.service here. Debian has it in etcd-server")
+    drop_ins = [path for directory in UNITS for path in directory.glob("etcd.service.d/*.conf")]
+    files = filter(Path.exists, (units[0], *drop_ins))
+    text = re.sub("%[pN]", "etcd", "\n".join(path.read_text(errors="replace") for path in files))
+    needed = {
+        "User=etcd": r"User=etcd\s*$",
+        f"EnvironmentFile=-{SETTINGS}": rf"EnvironmentFile=-?{SETTINGS}\s*$",
+        f"Environment=ETCD_DATA_DIR={DATA}": rf"Environment=.*ETCD_DATA_DIR={DATA}\b",
+    }
+    lacks = [line for line, form in needed.items() if not re.search(rf"(?m)^\s*{form}", text)]
+    if lacks:
+        raise UsageError(
+            f"sheepctl sets up only an etcd like Debian's, and {units[0]} lacks"
+            f" {', '.join(lacks)}. Nothing was changed. `systemctl edit --full etcd` edits it"
+        )
+
+
+def has_drop_in() -> bool:
+    """Return whether etcd's unit has our drop-in. A copy would hide the package's next version."""
+    return any((directory / DROP_IN).exists() for directory in UNITS)
+
+
+def add_drop_in() -> None:
+    """Have etcd wait for this host's address at boot. Raises TerminalError."""
+    write(UNITS[0] / DROP_IN, _DROP_IN_SOURCE.read_text())
+    run("systemctl", "daemon-reload")
+
+
+def _remove_drop_in() -> None:
+    """Undo `add_drop_in`, unless the operator has changed the file."""
+    path = UNITS[0] / DROP_IN
+    if config_files.read(path) == _DROP_IN_SOURCE.read_text():
+        path.unlink()
+        run("systemctl", "daemon-reload")
+
+
+def _has_keys() -> bool:
+    """Return whether the etcd that Debian started on this host holds anything."""
+    if not (DATA / "member").exists():
+        return False
+    run("systemctl", "start", "etcd")
+    where = f"--endpoints=http://127.0.0.1:{CLIENTS}"
+    return bool(
+        run("etcdctl", where, "get", "", "--prefix", "--limit=1", "--keys-only", ETCDCTL_API="3")
+    )
+
+
+def _minor_version(text: str) -> tuple[int, int]:
+    """Return (3, 5) for a text whose first version is 3.5.16. Raises TerminalError."""
+    found = re.search(r"(\d+)\.(\d+)\.\d+", text)
+    if found is None:
+        raise TerminalError(f"etcd names no version in {text.strip()!r}")
+    return int(found[1]), int(found[2])
+
+
+def _name() -> str:
+    return socket.gethostname().partition(".")[0]
+
+
+def _bracketed(address: str) -> str:
+    return f"[{address}]" if ":" in address else address

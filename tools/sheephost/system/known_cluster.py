@@ -1,0 +1,98 @@
+"""What the commands that change a host need to know about its cluster."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from sheepfs.admin.backup.schedules.status import services as scheduler_hosts
+from sheepfs.admin.base.client import open_client
+from sheepfs.admin.base.session import Address, Session, Where, open_session
+from sheepfs.admin.health.alerts.status import service_hosts
+from sheepfs.admin.nodes.drive_states import Drive
+from sheepfs.admin.nodes.drives import drives_with
+from sheepfs.admin.nodes.host_states import metadata_hosts
+from sheepfs.admin.nodes.nodes import all_wishes
+from sheepfs.core.clustermap import NodeState
+from sheepfs.metadata.etcd_errors import DeniedError
+from sheepfs.metadata.store import parse_endpoints
+from sheepfs.recovery.hold import running_nodes
+from sheephost.system.host_etcd import endpoints
+
+ALERTS, SCHEDULER = "sheepfs-alerts.service", "sheepfs-scheduler.service"
+
+
+class KnownCluster(NamedTuple):
+    """A cluster, as a host that joins it finds it.
+
+    Attributes:
+        removed: the nodes that have left for good.
+        absent: the drives that a host of this name had, and whose nodes are down.
+        has_running_node: a node on a host of this name is up.
+        services: the units of the optional services that run on any host.
+        is_restoring: its metadata was restored, and that is not released yet.
+    """
+
+    id: str
+    removed: Collection[int] = ()
+    absent: Sequence[Drive] = ()
+    has_running_node: bool = False
+    services: Sequence[str] = ()
+    is_restoring: bool = False
+
+
+async def look_at_cluster(where: Where) -> KnownCluster:
+    """Read these facts from etcd, which a join token may do. Raises SheepError."""
+    async with open_client(where) as client:
+        session = client.session
+        found = await session.cluster_map()
+        drives = (await drives_with(session, found, {})).values()
+        own = [drive for drive in drives if drive.host == socket.gethostname()]
+        absent = [drive for drive in own if found.nodes[drive.node].state is NodeState.DOWN]
+        if found.awaits_saved_maps:
+            alive = {node.id for node in await running_nodes(session.store, session.keys)}
+            absent = [drive for drive in own if drive.node not in alive]
+        running = {ALERTS: await service_hosts(client), SCHEDULER: await scheduler_hosts(client)}
+        services = [unit for unit, hosts in running.items() if hosts]
+        if found.restore:
+            services = await _used_services(session)
+        removed = await removed_nodes(session)
+        return KnownCluster(
+            session.config.cluster, removed, absent, own != absent, services, bool(found.restore)
+        )
+
+
+async def _used_services(session: Session) -> list[str]:
+    """Return the services that have work. After a restore, none of them may have started yet."""
+    units = []
+    for unit, prefix in (ALERTS, session.keys.alert_receivers), (SCHEDULER, session.keys.schedules):
+        with suppress(DeniedError):  # A host without storage may not list the receivers.
+            found, _ = await session.store.list(prefix)
+            units += [unit] if found else []
+    return units
+
+
+async def removed_nodes(session: Session) -> set[int]:
+    """Return the nodes that an operator has removed, and that no placement group needs."""
+    removed = {wish.id for wish in await all_wishes(session) if wish.removed}
+    return removed - (await session.cluster_map()).nodes.keys()
+
+
+async def with_current_members(where: Where) -> Address:
+    """Return where etcd is now. Raises SheepError.
+
+    A host's settings name a replaced member until the daily upkeep. A command that went by them
+    would never ask the new member, and so would count it as dead.
+    """
+    given = parse_endpoints(where.etcd)
+    hosts: Sequence[str] = [endpoint.host.strip("[]") for endpoint in given]
+    if where.etcd != endpoints(hosts, given[0].port):
+        return Address(where.etcd, where.cluster)  # The operator has set up this etcd.
+    async with open_session(where) as session:
+        members = await session.store.members()
+    # If no member has a known address, the endpoints are aliases, which may be the only way in.
+    if any(host in member.hosts for member in members for host in hosts):
+        hosts = metadata_hosts(hosts, members)
+    return Address(endpoints(hosts, given[0].port), where.cluster)

@@ -1,0 +1,178 @@
+"""Which of this host's services run, and which of those run code that has been replaced."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+import sheepfs
+from sheepfs.core.errors import TerminalError
+from sheepfs.mount import keeper, mountpoint, worker_paths
+from sheephost.plan.steps import UNITS, run
+from sheephost.system.host_etcd import HostEtcd
+
+ETCD = "etcd.service"
+NODES = "sheepfs-storaged@*.service"
+MOUNTS = "sheepfs-mount@*.service"
+_SERVICES = ("follow", "scheduler", "alerts", "console", "ebs", "csi")
+STAGES = (
+    (ETCD,),
+    (NODES,),
+    (MOUNTS,),
+    tuple(f"sheepfs-{name}.service" for name in _SERVICES),
+)
+"""Patterns of units, in the order of their restart. Each stage needs those before it."""
+APT_LOCK = Path("/var/lib/dpkg/lock-frontend")
+_DELETED = " (deleted)"
+_INSTALLATION = Path(sheepfs.__file__).parent
+
+
+class Program(NamedTuple):
+    """A service that nobody has stopped.
+
+    Attributes:
+        pid: its main process; 0 if it has failed, or is starting or stopping.
+    """
+
+    unit: str
+    pid: int
+
+
+def programs(patterns: Sequence[str]) -> list[Program]:
+    """Return the services with such names. An etcd that the operator has set up is left out."""
+    patterns = [each for each in patterns if each != ETCD or HostEtcd.is_ours()]
+    if not patterns:
+        return []
+    shown = run("systemctl", "show", "--property=Id,ActiveState,MainPID", "--", *patterns)
+    found = []
+    for block in filter(str.strip, shown.split("\n\n")):
+        unit = dict(line.split("=", 1) for line in block.splitlines())
+        if unit["ActiveState"] != "inactive":
+            pid = int(unit["MainPID"]) if unit["ActiveState"] == "active" else 0
+            found.append(Program(unit["Id"], pid))
+    return sorted(found)
+
+
+def enabled(patterns: Sequence[str]) -> list[str]:
+    """Return the services with such names that start at boot."""
+    patterns = [each for each in patterns if each != ETCD or HostEtcd.is_ours()]
+    names = {link.name for each in patterns for link in UNITS[0].glob(f"*.wants/{each}")}
+    # Masking a unit leaves its link.
+    return sorted(name for name in names if (UNITS[0] / name).resolve() != Path(os.devnull))
+
+
+def is_outdated(program: Program) -> bool:
+    """Return whether a running program's code has been replaced. Raises TerminalError.
+
+    A mount's workers count. Its keepers do not, since they outlive every restart.
+    """
+    pids = program.pid, *filter(None, _workers_of(program.unit).values())
+    return any(_runs_replaced_code(program.unit, pid) for pid in pids)
+
+
+def lagging_worker(program: Program) -> str:
+    """Return the path of a worker that a restarted mount has not replaced yet; empty if none.
+
+    A mount reports that it is ready even if a worker has kept its old process.
+    """
+    for path, pid in _workers_of(program.unit).items():
+        try:
+            if not pid or _start_ticks(_process(pid)) < _start_ticks(_process(program.pid)):
+                return path
+        except (FileNotFoundError, ProcessLookupError):
+            return path  # One of the two has just ended, so look again.
+    return ""
+
+
+def _workers_of(unit: str) -> dict[str, int]:
+    """Return the process of each worker of a mount, by its path; 0 if none is known."""
+    if not fnmatch(unit, MOUNTS):
+        return {}
+    front, found = _mount_point_of(unit), {}
+    for path, connection in sorted(mountpoint.connections().items()):
+        if path != front and worker_paths.front_of(path) == front:
+            with keeper.journal_of(connection) as journal:
+                found[path] = 0 if journal is None else keeper.server(journal)
+    return found
+
+
+def _mount_point_of(unit: str) -> str:
+    """Source: systemd.unit(5), "String escaping for inclusion in unit names"."""
+    escaped = unit.removesuffix(".service").partition("@")[2].replace("-", "/").encode()
+    plain = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped)
+    return f"/{os.fsdecode(plain)}"
+
+
+def _process(pid: int) -> Path:
+    return Path(f"/proc/{pid}")
+
+
+def _runs_replaced_code(unit: str, pid: int) -> bool:
+    process = _process(pid)
+    try:
+        return _uses_deleted_code(process) or (unit != ETCD and _predates_source(process))
+    except (FileNotFoundError, ProcessLookupError):
+        return False  # It has just ended, and its successor gets the installed code.
+    except OSError as error:
+        raise TerminalError(f"cannot inspect {unit}: {error.strerror}") from error
+
+
+def _uses_deleted_code(process: Path) -> bool:
+    """This needs no clock, and finds every upgrade of a package: ours contain libraries too."""
+    if os.readlink(process / "exe").endswith(_DELETED):
+        return True
+    mappings = (process / "maps").read_text(errors="replace").splitlines()
+    return any(line.endswith(_DELETED) and ".so" in line.rpartition("/")[2] for line in mappings)
+
+
+def _predates_source(process: Path) -> bool:
+    """This finds an upgrade by pip, which may replace nothing but Python files."""
+    ticks = _start_ticks(process)
+    age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    installed_s_ago = time.time() - (_INSTALLATION / "version.py").stat().st_ctime
+    # A time in the future comes from a wrong clock, and no restart would catch up with it.
+    return 0 <= installed_s_ago < age_s
+
+
+def _start_ticks(process: Path) -> int:
+    """Return the ticks from the boot to a process's start. Source: proc(5), stat, field 22."""
+    return int((process / "stat").read_text().rpartition(")")[2].split()[19])
+
+
+def is_installing() -> bool:
+    """Return whether apt or dpkg runs. A program that started now might find half of its files."""
+    try:
+        with APT_LOCK.open("rb") as lock:
+            os.lockf(lock.fileno(), os.F_TEST, 0)
+    except FileNotFoundError:
+        return False
+    except (BlockingIOError, PermissionError):
+        return True
+    return False
+
+
+async def restart(units: Sequence[str]) -> None:
+    """Restart services together, and wait until they are ready. Raises TerminalError.
+
+    Cancellation: systemd goes on with the restart.
+    """
+    await _systemctl("restart", units)
+
+
+async def start(units: Sequence[str]) -> None:
+    """Like `restart`, but it leaves alone what runs or is starting."""
+    await _systemctl("start", units)
+
+
+async def _systemctl(verb: str, units: Sequence[str]) -> None:
+    line = ["systemctl", verb, "--", *units]
+    done = await trio.run_process(line, capture_stderr=True, check=False)
+    if done.returncode:
+        raise TerminalError(" ".join(done.stderr.decode(errors="replace").split()).rstrip("."))
