@@ -31,22 +31,22 @@ pytest_plugins = [
 
 # A failed assertion in these support modules shows its values, as in a test file.
 pytest.register_assert_rewrite(
-    "backups.sites",
+    "unit.sheepfs.admin.backup.targets.sites",
     "e2e.disk_contents",
     "e2e.ordered_writer",
     "e2e.quickstart_script",
     "e2e.transfer_site",
-    "mount.tapped",
-    "replica.one_object",
-    "segments.model",
+    "unit.sheepfs.mount.tapped",
+    "unit.storaged.replica.one_object",
+    "unit.storaged.store.segments.model",
     "sim.lost_logs",
     "sim.outages",
     "sim.sick_nodes",
     "sim.stories",
     "sim.two_hosts",
-    "tools.ebs_direct",
-    "tools.ebs_shop",
-    "volume.cached_writes",
+    "unit.tools.ebs.ebs_direct",
+    "unit.tools.ebs.ebs_shop",
+    "unit.sheepfs.volume.cached_writes",
 )
 
 # Only a soak draws new examples. How long one takes only tells how busy the machine is.

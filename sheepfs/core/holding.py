@@ -2,7 +2,7 @@
 
 Pure. `sheepfs.mount.holder` does the work that the events report, and the mount's journal stores
 each step (`sheepfs.runtime.hold_table`).
-tests/core/test_holding.py explores two mounts exhaustively.
+tests/unit/sheepfs/core/test_holding.py explores two mounts exhaustively.
 
 Always holds:
 - A file changes the disk only in `HELD`, and only if the disk is then needed (`Hold.is_needed`), so

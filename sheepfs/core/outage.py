@@ -1,7 +1,8 @@
 """When a placement group may resume after all its members were down. Pure.
 
 The leader, the storage daemons and health all judge by this module.
-Source: docs/internals/recovery.md; tests/recovery/outage_model.py checks the rule exhaustively.
+Source: docs/internals/recovery.md; tests/unit/storaged/recovery/outage_model.py checks the rule
+exhaustively.
 """
 
 from __future__ import annotations

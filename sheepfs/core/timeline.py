@@ -6,7 +6,8 @@ has the writes of its parent up to some epoch, and none after that.
 Always holds (I19):
 - Two epochs are compared only if one of them is at most `shared_epoch`.
 - A drive with writes that a timeline lacks takes no part in it, until an operator gives them up.
-Source: docs/internals/timelines.md. tests/core/test_timeline_model.py checks these rules.
+Source: docs/internals/timelines.md. tests/unit/sheepfs/core/test_timeline_model.py checks these
+rules.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The metadata store's interface, and the keeper of a lease.
 
 `sheepfs.metadata.etcd.Etcd` and the fake of the tests implement `Store` and pass the same tests
-(tests/metadata/test_etcd_conformance.py).
+(tests/unit/sheepfs/metadata/test_etcd_conformance.py).
 
 Always holds:
 - Watches only hint (I9): a decision is a transaction, and every hint means "list again".

@@ -3,7 +3,8 @@
 Always holds:
 - A header is a function of the pack, the slot and the payload, so a repair makes the same bytes.
 - Lengths are checked before they are used, and nothing is returned before the checksum (I11).
-- Golden bytes in tests/cold/test_packs.py pin the layout; a change needs a new `FORMAT`.
+- Golden bytes in tests/unit/storaged/cold/test_packs.py pin the layout; a change needs a new
+  `FORMAT`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Always holds:
 - Implementations may be called from several threads at once.
 
 `FileDisk` is the real one. The tests' FaultyDisk loses power, tears, rots, fills and fails, and
-passes the same conformance tests (tests/store/test_disk.py).
+passes the same conformance tests (tests/unit/storaged/store/test_disk.py).
 """
 
 from __future__ import annotations

@@ -8,7 +8,6 @@ import subprocess
 from contextlib import closing
 
 import pytest
-from segments.rig import Rig, block, oid
 
 from e2e.power import missing
 from e2e.soak import in_soak, slow
@@ -17,6 +16,7 @@ from storaged.store.rows import NOTHING
 from storaged.store.segments.files import TABLES
 from storaged.store.segments.sizes import Sizes
 from storaged.store.segments.space import Space
+from unit.storaged.store.segments.rig import Rig, block, oid
 
 pytestmark = [pytest.mark.e2e, slow]
 SIZES = Sizes(log=2304, pool=1100, reserve=1024, most_segments=64)

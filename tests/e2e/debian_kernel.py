@@ -16,12 +16,13 @@ from e2e import guest
 from e2e.mounted_cluster import missing_for_mount
 
 IMPORTS = (
-    "import fakes.memory_mount, mount.test_without_resend, e2e.lone_node, storaged.__main__,"
+    "import fakes.memory_mount, unit.sheepfs.mount.test_without_resend,"
+    " e2e.lone_node, storaged.__main__,"
     " sheepctl.commands.vdi, sheepfs.cluster.connecting, sheepfs.mount.__main__"
 )
 SOURCES = (
-    *("sheepfs", "storaged", "systemd", "tools/sheepctl"),
-    *("tests/e2e", "tests/fakes", "tests/mount"),
+    *("sheepfs", "storaged", "systemd", "tools/sheepctl", "tools/sheephost"),
+    *("tests/e2e", "tests/fakes", "tests/unit/sheepfs/mount"),
 )
 PROGRAMS = "etcd", "losetup", "mkfs.ext4", "mount", "setpriv", "umount"
 INIT = """#!/bin/busybox sh

@@ -124,7 +124,7 @@ def make_image(root: Path, directory: Path, slowdown: int = SLOWDOWN) -> None:
 
 def _install_sheepfs(root: Path) -> None:
     home = root / "opt/sheepfs"
-    for name in ("sheepfs", "storaged", "tools/sheepctl"):
+    for name in ("sheepfs", "storaged", "tools/sheepctl", "tools/sheephost"):
         shutil.copytree(guest.REPOSITORY / name, home / name)
     unneeded = shutil.ignore_patterns("mypy*", "*boto*", "ruff", "selenium", "__editable__*")
     shutil.copytree(sysconfig.get_path("purelib"), home / "libraries", ignore=unneeded)

@@ -1,6 +1,7 @@
 """Two alert services beside a real cluster, while a daemon, the sender and etcd are killed.
 
-A loaded machine may cause alerts of its own, so tests/api/test_alert_service.py does the counting.
+A loaded machine may cause alerts of its own, so
+tests/unit/sheepfs/admin/services/test_alert_service.py does the counting.
 """
 
 import json

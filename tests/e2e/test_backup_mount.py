@@ -18,8 +18,6 @@ from random import Random
 
 import pytest
 import trio
-from backups.in_memory import BLOCK, Blocks, back_up
-from backups.mounted_target import mount_command, needs_fuse
 
 import releases
 from e2e.guest import EMULATOR, IS_ARM, control
@@ -37,6 +35,8 @@ from sheepfs.admin.backup.targets.sealing import Key
 from sheepfs.metadata.vm_sets import STATE_FOLDER
 from sheepfs.mount import mountpoint
 from sheepfs.runtime import mountinfo
+from unit.sheepfs.admin.backup.targets.in_memory import BLOCK, Blocks, back_up
+from unit.sheepfs.admin.backup.targets.mounted_target import mount_command, needs_fuse
 
 pytestmark = [slow, needs_fuse]
 
@@ -48,7 +48,7 @@ WITH_TARGETS = list(releases.RELEASES)[2:]
 """The first two releases had no targets."""
 RELEASED_BACKUP = """
 import pathlib, sys, trio, sheepfs
-from backups.in_memory import Blocks, back_up
+from unit.sheepfs.admin.backup.targets.in_memory import Blocks, back_up
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key

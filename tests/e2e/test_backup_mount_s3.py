@@ -12,8 +12,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from backups.in_memory import back_up
-from backups.mounted_target import SHEEPCTL, mount_command, needs_fuse
 
 from e2e.mounted_cluster import run, seconds
 from e2e.soak import in_soak
@@ -23,6 +21,8 @@ from harness.prerequisites import needs
 from sheepfs.admin.backup.targets.repository import Repository
 from sheepfs.admin.backup.targets.s3 import S3Store
 from sheepfs.admin.backup.targets.sealing import Key
+from unit.sheepfs.admin.backup.targets.in_memory import back_up
+from unit.sheepfs.admin.backup.targets.mounted_target import SHEEPCTL, mount_command, needs_fuse
 
 pytestmark = [in_soak, needs_fuse, needs("mkfs.ext4", "debugfs", "partx")]
 

@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from store import helpers
-from store.packs import BASE, HEIR
 from xxhash import xxh3_64_intdigest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
@@ -27,6 +25,8 @@ from sheepctl.quickstart.processes import wait_for
 from storaged.legacy.conversion import convert
 from storaged.store.disk import DiskHealth, FileDisk
 from storaged.store.segments.sizes import PREALLOCATE
+from unit.storaged.store import helpers
+from unit.storaged.store.packs import BASE, HEIR
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
 MIB = 1 << 20

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from monitoring.scraping import metrics
 
 from e2e.mounted_cluster import Mounted, run
 from e2e.soak import slow
@@ -16,6 +15,7 @@ from e2e.stored_copies import Copy, copies_in, new_data
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
+from unit.sheepfs.monitoring.scraping import metrics
 
 pytestmark = slow
 

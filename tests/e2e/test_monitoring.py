@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import trio
-from monitoring.scraping import metrics
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
@@ -28,6 +27,7 @@ from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.metadata.etcd import Etcd
+from unit.sheepfs.monitoring.scraping import metrics
 
 pytestmark = slow
 

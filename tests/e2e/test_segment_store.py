@@ -9,8 +9,6 @@ from contextlib import closing
 from itertools import count
 
 import pytest
-from segments.model import Story
-from segments.rig import MEDIUM, SMALL, audit, block, oid
 
 from e2e.power import LosableDisk, missing
 from e2e.running_store import segment_store
@@ -20,6 +18,8 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.runtime import poller
 from storaged.store.disk import FileDisk, fits
 from storaged.store.rows import NOTHING, Delete, Write
+from unit.storaged.store.segments.model import Story
+from unit.storaged.store.segments.rig import MEDIUM, SMALL, audit, block, oid
 
 pytestmark = slow
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from cold.samples import noise, opened, packed
 
 from e2e.mounted_cluster import QuickCluster
 from e2e.soak import in_soak
@@ -23,6 +22,7 @@ from sheepfs.net.link import connect_node
 from storaged.cold.pack_format import encode_shard, pool_of_pack
 from storaged.cold.shards import ShardName
 from storaged.store.format import cluster_hash
+from unit.storaged.cold.samples import noise, opened, packed
 
 pytestmark = [in_soak, pytest.mark.e2e]
 KEYS = Keys("default")

@@ -3,11 +3,10 @@
 import subprocess
 import sys
 
-from cold import samples
-from cold.samples import CLUSTER, ID
-from scrub import test_saved_state
-
 from releases import unpack
+from unit.storaged.cold import samples
+from unit.storaged.cold.samples import CLUSTER, ID
+from unit.storaged.scrub import test_saved_state
 
 READER = f"""
 import os, sys

@@ -9,7 +9,6 @@ from itertools import count
 
 import pytest
 import trio
-from cold.samples import opened, packed, text
 
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import SheepError
@@ -24,6 +23,7 @@ from storaged.cold.pack_format import encode_shard, pack_id
 from storaged.cold.shards import ShardName
 from storaged.store.disk import read_if_good
 from storaged.store.format import cluster_hash
+from unit.storaged.cold.samples import opened, packed, text
 
 POOL = 129
 OUT_AFTER_S = 8.0

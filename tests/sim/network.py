@@ -2,7 +2,7 @@
 
 Like TCP it delivers bytes in order or not at all: what a cut link holds up is sent again, after
 twice as long each time, and so arrives some time after the link is mended, unless a side has given
-the stream up by then. It passes tests/net/test_transport.py.
+the stream up by then. It passes tests/unit/sheepfs/net/test_transport.py.
 """
 
 from __future__ import annotations

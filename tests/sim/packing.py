@@ -13,7 +13,6 @@ from random import Random
 
 import pytest
 import trio
-from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.geometry import pg_of
@@ -37,6 +36,7 @@ from storaged.replica.packed_requests import PackedRequests
 from storaged.store.disk import read_if_good
 from storaged.store.format import cluster_hash
 from storaged.store.packed import Fetched
+from unit.storaged.offline.rescuing import salvage_of
 
 POOLS = (129, 130)
 EXPECTED = ("packs", "repacked", "unpacked", "degraded_reads", "partial_writes", "dropped")

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 import trio
-from api import scheduling
 
 from e2e.soak import slow
 from sheepctl.commands import metadata
@@ -34,6 +33,7 @@ from sheepfs.recovery.hold import awaits_adoption, release, require_adoption
 from sheephost.restore import adoption_report, restored_host
 from sim.packed_cluster import DISK, noise, told
 from sim.test_restored_metadata import etcd, exported, files, mounted, restore
+from unit.sheepfs.admin.backup.schedules import scheduling
 
 pytestmark = slow
 

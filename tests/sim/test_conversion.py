@@ -3,7 +3,6 @@
 import random
 
 import pytest
-from store import helpers as released
 
 from e2e.soak import always_or_in_soak, slow
 from fakes.drive import Drive
@@ -17,6 +16,7 @@ from sim.outages import LATER, NEW, OLD, ZEROS, assert_well, end, health, oldest
 from storaged import daemon
 from storaged.store import superblock
 from storaged.store.disk import read_file, replace_file
+from unit.storaged.store import helpers as released
 
 pytestmark = slow
 FLUSHED = [OLD, ZEROS, OLD, OLD, ZEROS]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import trio
-from backups.in_memory import MemoryStore
 
 from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
@@ -17,6 +16,7 @@ from sim.directories import copy_of, put_file, remove_file
 from sim.lost_logs import BLOCK, IDLE_S, content_after_start, listed, lose_logs, told
 from sim.outages import LATER, NEW, OLD, ZEROS, assert_waits, end, oldest, start
 from sim.stories import MIB, change
+from unit.sheepfs.admin.backup.targets.in_memory import MemoryStore
 
 pytestmark = slow
 SEGMENT = "segments/0"

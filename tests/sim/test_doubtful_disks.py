@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 import trio
-from api import scheduling
 
 from e2e.soak import in_soak, slow
 from sheepctl.commands import metadata_restore
@@ -42,6 +41,7 @@ from sim.packed_cluster import DISK, noise, told, with_packs
 from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of
 from sim.test_restored_metadata import etcd, exported, mounted, restore
 from sim.world import CLUSTER
+from unit.sheepfs.admin.backup.schedules import scheduling
 
 pytestmark = slow
 

@@ -1,6 +1,6 @@
 """The cluster's part in `sheepctl drive encrypt`, on three simulated hosts with one drive each.
 
-tests/tools/test_drive_encrypt.py has the host's part.
+tests/unit/tools/sheephost/procedures/test_drive_encrypt.py has the host's part.
 """
 
 from argparse import Namespace

@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 import trio
-from backups.in_memory import MemoryStore
 
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
@@ -39,6 +38,7 @@ from storaged.leader.cold_decision import with_losses
 from storaged.replica import damage
 from storaged.scrub.damage_keeper import DamageKeeper
 from storaged.scrub.schedule import Kind
+from unit.sheepfs.admin.backup.targets.in_memory import MemoryStore
 
 pytestmark = slow
 

@@ -1,7 +1,6 @@
 """Stories about dropped shards: they can be used for a while, and take only spare room."""
 
 import trio
-from offline.rescuing import salvage_of
 
 from e2e.soak import slow
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -9,6 +8,7 @@ from sheepfs.core.records import QuarantineRecord
 from sim.full_drives import RESERVE, fill
 from sim.packed_cluster import DISK, POOL, noise, told
 from storaged.cold.shard_quarantine import ROOT
+from unit.storaged.offline.rescuing import salvage_of
 
 pytestmark = slow
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from backups.mounted_target import mount_command
 
 from e2e import partition
 from e2e.committing import BOOT_S, Commits
@@ -16,6 +15,7 @@ from e2e.mounted_cluster import Mounted, missing_for_mount, run
 from e2e.partition import HostsCluster
 from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
+from unit.sheepfs.admin.backup.targets.mounted_target import mount_command
 
 pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="not applicable: its domain is a PC")]
 

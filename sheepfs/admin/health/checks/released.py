@@ -18,6 +18,7 @@ from sheepfs.admin.health.checks import (
 )
 from sheepfs.admin.health.checks.facts import ColdSettings, Facts
 from sheepfs.admin.health.checks.sentences import advice, reasons
+from sheepfs.admin.nodes import etcd_health
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.node_status import NodeReport, Status, Statuses, reports_of
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -99,12 +100,12 @@ def hold_lines(cluster_map: ClusterMap) -> tuple[list[str], list[str]]:
 
 def etcd_refusals(statuses: Statuses) -> list[str]:
     """Return a line if any node has found etcd restored from older data."""
-    return lines(etcd.refusals(reports_of(statuses)))
+    return lines(etcd_health.refusals(reports_of(statuses)))
 
 
 def etcd_alarms(members: Sequence[EtcdMember]) -> list[str]:
     """Describe the alarms of etcd, and members that differ."""
-    return lines(etcd.alarms(members))
+    return lines(etcd_health.alarms(members))
 
 
 def etcd_shortages(members: Sequence[EtcdMember]) -> list[str]:

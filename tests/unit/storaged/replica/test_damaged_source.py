@@ -1,0 +1,120 @@
+"""A node joins a group whose last copies are damaged: it takes what is good, and serves no more."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fakes.bad_sectors import BadSectors
+from fakes.drive import Drive
+from fakes.static_cluster import StaticCluster, static_cluster
+from fakes.waiting import wait_until
+from sheepfs.core.errors import CorruptError
+from sheepfs.net.router import Router
+from storaged.store.segments.record import PAGE_SLOTS
+from storaged.store.tables import sums_of
+from unit.storaged.replica.one_object import BLOCK, OID, OTHER, V, change, joined, read, repair
+
+
+async def lone(cluster: StaticCluster, router: Router, *others: int) -> None:
+    """Write 8 blocks to two objects while only node 1 (and `others`) are there."""
+    cluster.nodes[3].stop()
+    cluster.publish([1, *others])
+    await wait_until(lambda: router.map.epoch == cluster.map.epoch)
+    for oid in (OID, OTHER):
+        await change(cluster, router, oid, b"a" * 8 * BLOCK, 0, V)
+
+
+async def test_a_damaged_block_of_the_last_copy_is_handed_over_as_damaged(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        cluster.nodes[2].stop()
+        await lone(cluster, router)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await cluster.nodes[3].start()
+        cluster.publish([1], [3])
+        await wait_until(lambda: joined(cluster, 3))
+        store = cluster.nodes[3].store
+        found = store.get(OID)
+        assert found is not None
+        assert found.version == V
+        assert [read(cluster, 3, OID, i) for i in range(8) if i != 3] == [b"a" * BLOCK] * 7
+        with pytest.raises(CorruptError):
+            read(cluster, 3, OID, 3)
+        assert read(cluster, 3, OTHER, 3) == b"a" * BLOCK
+        assert sums_of(await store.table(OID)) == sums_of(await cluster.nodes[1].store.table(OID))
+        await change(cluster, router, OID, b"b" * 4 * BLOCK, V, V + 1)
+        assert {read(cluster, node, OID, 3) for node in (1, 3)} == {b"b" * BLOCK}
+
+
+async def test_a_bad_sector_of_the_last_copy_costs_that_block_alone(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 2) as (cluster, router):
+        cluster.nodes[2].stop()
+        cluster.publish([1])
+        await wait_until(lambda: router.map.epoch == cluster.map.epoch)
+        for oid in (OID, OTHER):
+            await change(cluster, router, oid, b"a" * 8 * BLOCK, 0, V)
+        await cluster.nodes[1].probe.put_in_place()
+        sectors = BadSectors(cluster.nodes[1].store, OID, 3)
+        await cluster.nodes[2].start()
+        cluster.publish([1], [2])
+        await wait_until(lambda: joined(cluster, 2))
+        assert not cluster.nodes[1].disk_errors
+        assert [read(cluster, 2, OID, i) for i in range(8) if i != 3] == [b"a" * BLOCK] * 7
+        assert read(cluster, 2, OTHER, 3) == b"a" * BLOCK
+        for node in (1, 2):
+            with pytest.raises(CorruptError):
+                read(cluster, node, OID, 3)
+        await change(cluster, router, OID, b"b" * 4 * BLOCK, V, V + 1)
+        await cluster.nodes[1].probe.put_in_place()
+        assert not sectors.left
+        assert {read(cluster, node, OID, 3) for node in (1, 2)} == {b"b" * BLOCK}
+
+
+async def test_while_another_is_expected_back_nobody_takes_less(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        cluster.nodes[2].stop()
+        cluster.publish([1], away=[2])
+        await cluster.nodes[3].start()
+        cluster.publish([1], [3], away=[2])
+        await wait_until(lambda: cluster.nodes[3].store.get(OTHER) is not None)
+        assert not joined(cluster, 3)
+        await cluster.nodes[2].start()
+        cluster.publish([1], [2, 3])
+        await wait_until(lambda: joined(cluster, 2) and joined(cluster, 3))
+        await repair(cluster, 3)
+        assert all(read(cluster, n, OID, 3) == b"a" * BLOCK for n in (2, 3))
+
+
+async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await cluster.nodes[2].probe.spoil(OID, 5 * BLOCK + 7)
+        await cluster.nodes[3].start()
+        cluster.publish([1, 2], [3])
+        await wait_until(lambda: joined(cluster, 3))
+        await repair(cluster, 3)
+        assert [read(cluster, 3, OID, i) for i in range(8)] == [b"a" * BLOCK] * 8
+
+
+async def test_a_last_copy_with_a_lost_page_keeps_no_other_object_from_its_second(
+    tmp_path: Path,
+) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        cluster.nodes[2].stop()
+        await lone(cluster, router)
+        await change(cluster, router, OID, b"b" * PAGE_SLOTS * BLOCK, V, V + 1)
+        await cluster.nodes[1].probe.put_in_place()
+        cluster.nodes[1].stop()
+        await cluster.nodes[1].ended()
+        Drive(cluster.nodes[1].path).lose_page(OID)
+        await cluster.nodes[1].start()
+        await cluster.nodes[3].start()
+        cluster.publish([1], [3])
+        await wait_until(lambda: joined(cluster, 3))
+        assert read(cluster, 3, OTHER, 0) == b"a" * BLOCK
+        with pytest.raises(CorruptError):
+            read(cluster, 3, OID, 0)
