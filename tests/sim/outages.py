@@ -9,7 +9,7 @@ from unittest.mock import patch
 import trio
 
 from fakes.drive import Drive
-from sheepfs.admin.nodes.figures import assess
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.core.errors import SheepError
 from sheepfs.core.kv import Put, Transaction

@@ -17,9 +17,9 @@ from sheepfs.admin.backup.targets.index import SEGMENT_BYTES
 from sheepfs.admin.backup.targets.repository import Repository
 from sheepfs.admin.backup.targets.sealing import Key
 from sheepfs.admin.base.client import Client
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.admin.health.health import check_consistency
 from sheepfs.admin.nodes import nodes
-from sheepfs.admin.nodes.figures import assess
 from sheepfs.admin.repair.damage import list_damage
 from sheepfs.admin.repair.losses import accept_loss, assess_loss
 from sheepfs.admin.transfer import backup

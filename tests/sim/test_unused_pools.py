@@ -10,8 +10,8 @@ from e2e.soak import slow
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.cold import deletion, pools
 from sheepfs.admin.cold.deletion import delete_pool
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.admin.nodes import nodes
-from sheepfs.admin.nodes.figures import assess
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.metadata.layer_records import LayerRecords

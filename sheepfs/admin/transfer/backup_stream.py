@@ -7,8 +7,7 @@ Always holds:
 - The stream ends with a trailer. Without one it is truncated; data after it is refused.
 - The checksums (xxh3) protect against accidents, not against forgery.
 - Golden bytes in tests/unit/sheepfs/admin/transfer/test_backup_stream.py pin the layout; changing
-  it needs a new
-  format number. What `_PREFIX` holds stays in every format.
+  it needs a new format number. What `_PREFIX` holds stays in every format.
 - Format 2 only adds `settings` and `base_origin` to the header. A stream without them has format
   1, which earlier releases read.
 - Format 3 only adds `digest` and `base_digest` to the header of an increment.

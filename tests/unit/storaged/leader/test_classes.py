@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sheepfs.admin.nodes.class_changes import changed, class_advice, class_reasons, cold_problem
+from sheepfs.admin.health.checks.released import class_advice, class_reasons
+from sheepfs.admin.nodes.class_changes import changed, cold_problem
 from sheepfs.admin.nodes.node_groups import nowhere_to_go
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall, with_stand_ins

@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from sheepfs.admin.nodes.figures import Health, assess
+from sheepfs.admin.health.checks.verdict import Health, assess
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.metadata.etcd_identity import EtcdMember
 

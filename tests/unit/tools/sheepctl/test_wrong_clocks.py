@@ -9,7 +9,7 @@ import pytest
 
 from sheepctl.__main__ import main
 from sheepfs.admin.base.session import Session
-from sheepfs.admin.nodes.clock_skew import clock_advice, clock_reasons
+from sheepfs.admin.health.checks.released import clock_advice, clock_reasons
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import SecurityRecord

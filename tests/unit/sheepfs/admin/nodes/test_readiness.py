@@ -10,7 +10,7 @@ import trio
 
 from harness.paths import REPOSITORY
 from sheepctl.commands import host_locks
-from sheepfs.admin.nodes.figures import assess
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UnreachableError
 

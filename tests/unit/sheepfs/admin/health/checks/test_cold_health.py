@@ -6,7 +6,7 @@ import pytest
 
 from fakes.memory_console import MAP, status
 from sheepfs.admin.health.alerts.conditions import of_health
-from sheepfs.admin.nodes.figures import assess
+from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.api.analysis.cold_health import ColdSettings, PolicyUse
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import RetryableError
