@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext, redirect_stderr, redirect_stdout
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from sheepctl.commandline.backup import uses_only_a_target
 from sheepctl.commandline.parser import build_parser, parse
@@ -23,6 +23,9 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.runtime.service import find_cluster, find_identity, run_program
+
+if TYPE_CHECKING:
+    from sheephost.machine.machine import Machine
 
 
 def _blame_certificate() -> None:
@@ -115,8 +118,12 @@ def _run(arguments: argparse.Namespace) -> int:
         raise
 
 
-def main(line: Sequence[str] | None = None) -> int:
-    """Entry point. Exit codes: 0 done, 1 failed, 2 wrong usage, 130 interrupted."""
+def main(line: Sequence[str] | None = None, machine: Machine | None = None) -> int:
+    """Entry point. Exit codes: 0 done, 1 failed, 2 wrong usage, 130 interrupted.
+
+    Args:
+        machine: the host that commands change; None for this one.
+    """
     try:
         if "_ARGCOMPLETE" in os.environ:
             from sheepctl.commandline.completion import complete
@@ -132,6 +139,7 @@ def main(line: Sequence[str] | None = None) -> int:
             from sheepctl.commandline.man import write_pages
 
             return write_pages(arguments.directory)
+        arguments.machine = machine
         return _run(arguments)
     except KeyboardInterrupt:
         return 130

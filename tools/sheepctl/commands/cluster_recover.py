@@ -6,6 +6,7 @@ from argparse import Namespace
 from dataclasses import asdict
 
 from sheepctl.output import answer, print_table
+from sheepctl.terminal import Terminal
 from sheepfs.admin.base.client import open_client
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.nodes.loss_assessment import Assessment, Survivor, waiting_groups
@@ -19,7 +20,8 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.recovery.hold import unheard
 from sheepfs.runtime.service import go_first_without_memory
 from sheepfs.runtime.units import format_size
-from sheephost.plan.guard import Plan, get_consent
+from sheephost.plan.guard import get_consent
+from sheephost.plan.plan import Plan
 
 
 async def cluster_recover(arguments: Namespace) -> int:
@@ -52,7 +54,7 @@ async def cluster_recover(arguments: Namespace) -> int:
         return 1
     # `accept_loss` itself refuses an assessment that has become outdated.
     plan = Plan(last_copies=[f"data on nodes {', '.join(map(str, losses.waits_for))}"])
-    get_consent(arguments, plan, otherwise="nothing was given up")
+    get_consent(Terminal(arguments), plan, otherwise="nothing was given up")
     async with open_client(arguments) as client:
         await accept_loss(client, cluster_map, losses)
     lost = " ".join(map(str, _down(cluster_map, losses)))

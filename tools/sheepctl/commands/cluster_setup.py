@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from sheepctl.output import answer, say
-from sheepfs.admin.base.session import Address, open_session
+from sheepctl.terminal import Terminal, machine_of
+from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.repair.metadata_backups import expect_exports
 from sheepfs.core.errors import SheepError, UsageError
@@ -19,19 +20,19 @@ from sheepfs.core.names import check_cluster_name
 from sheepfs.identity.authority import new_id
 from sheepfs.identity.credentials import TOKEN
 from sheepfs.identity.roles import Role
-from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import Identities
-from sheepfs.net.transport import TCP
 from sheepfs.runtime.host_settings import read_file
-from sheepfs.runtime.service import SETTINGS_FILE
 from sheephost.drives.drive_content import content_of
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
 from sheephost.drives.host_disks import FIRST_PORT
 from sheephost.drives.new_drive import before_mount, plan_drive
-from sheephost.plan.guard import Plan, guarded
+from sheephost.machine.machine import Machine
+from sheephost.plan.guard import guarded
+from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.restore.sealing import SAVE_THE_KEY
+from sheephost.system import host_etcd
 from sheephost.system.enrollment import (
     init_encrypts,
     is_init_begun,
@@ -40,10 +41,8 @@ from sheephost.system.enrollment import (
     note_init_encrypts,
     refuse_second_cluster,
 )
-from sheephost.system.host_etcd import HostEtcd, Ports, listens
+from sheephost.system.host_etcd import Ports
 from sheephost.system.host_plan import (
-    DISK,
-    IDENTITY,
     HostPlan,
     check_address,
     check_host,
@@ -60,32 +59,35 @@ _ADD_A_DRIVE = "add --drive DEVICE, or the new host will store its data on its r
 
 
 async def cluster_init(arguments: Namespace) -> int:
-    check_host(runs_etcd=True)
-    refuse_second_cluster()
+    machine = machine_of(arguments)
+    check_host(machine, runs_etcd=True)
+    refuse_second_cluster(machine)
     check_cluster_name(arguments.name)
-    hosts, address = metadata_hosts(arguments.hosts)
-    ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
+    hosts, address = metadata_hosts(machine, arguments.hosts)
+    ports = _ports(machine, arguments.etcd_port, arguments.etcd_peer_port)
     plan = HostPlan(
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
         network=arguments.network or "",
     )  # fmt: skip
-    encrypts = arguments.encrypt or init_encrypts()
+    encrypts = arguments.encrypt or init_encrypts(machine)
     if encrypts and not arguments.encrypt:
         say("--encrypt still holds from the earlier attempt. `sheepctl leave` undoes that attempt")
-    await guarded(arguments, partial(_plan_init, plan, address, Encryption(encrypts)))
-    print(where_data_goes(plan.disk))
+    await guarded(
+        Terminal(arguments), partial(_plan_init, machine, plan, address, Encryption(encrypts))
+    )
+    print(where_data_goes(machine, plan.disk))
     if not arguments.dry_run:
-        TCP.use_identity(IDENTITY)
+        machine.use_identity(machine.identity_dir)
         if encrypts:  # First, because the command cannot be run again after the next step.
-            async with open_session(plan) as session:
+            async with machine.open_session(plan) as session:
                 await ENCRYPTION.change(session, required=True)
-        async with Etcd(plan.etcd, identity=IDENTITY) as store:
-            await keep_authority(store, plan.cluster)
-        async with open_session(plan) as session:
-            await try_to_seal(session)
+        async with machine.open_etcd(plan.etcd, machine.identity_dir) as store:
+            await keep_authority(machine, store, plan.cluster)
+        async with machine.open_session(plan) as session:
+            await try_to_seal(machine, session)
             await expect_exports(session)
-        await copy_to_drives(plan)
-        token = await make_token(plan.etcd, plan.cluster, Role.NODE)
+        await copy_to_drives(machine, plan)
+        token = await make_token(machine, plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(SAVE_THE_KEY)
         if encrypts:
@@ -98,50 +100,72 @@ async def cluster_init(arguments: Namespace) -> int:
     return 0
 
 
-def metadata_hosts(texts: list[str]) -> tuple[list[str], str]:
+def metadata_hosts(machine: Machine, texts: list[str]) -> tuple[list[str], str]:
     """Return the addresses that are to run etcd, and this host's. Raises UsageError."""
     hosts = [check_address(text) for text in texts]
     if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):
         raise UsageError("name one, three or five different hosts: most of them must be up")
-    address = own_address(hosts)
+    address = own_address(machine, hosts)
     if address is None:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
     return hosts, address
 
 
-async def _plan_init(plan: HostPlan, address: str, encryption: Encryption) -> Plan:
-    check_storage(plan.disk, plan.network)
+async def _plan_init(
+    machine: Machine, plan: HostPlan, address: str, encryption: Encryption
+) -> Plan:
+    check_storage(machine, plan.disk, plan.network)
     for host in plan.hosts:
         # The etcd that Debian starts at its installation listens only on localhost.
-        if host != address and not is_init_begun() and listens(host, plan.ports.clients):
+        if (
+            host != address
+            and not is_init_begun(machine)
+            and machine.listens(host, plan.ports.clients)
+        ):
             raise UsageError(
                 f"etcd already runs on {host}. To join its cluster, run `sheepctl cluster token`"
                 " there. To start over, run `sheepctl host reset` there first"
             )
-    drive = plan.disk or DISK
-    get_identity = None if has_identity() else partial(make_authority, plan.cluster, address)
-    use = await plan_drive(drive, DISK, await _begun_cluster(plan), encryption=encryption)
-    plan = replace(plan, before_mount=before_mount(drive, use, encryption))
+    drive = plan.disk or machine.first_place
+    get_identity = (
+        None if has_identity(machine) else partial(make_authority, machine, plan.cluster, address)
+    )
+    use = await plan_drive(
+        machine,
+        drive,
+        machine.first_place,
+        await _begun_cluster(machine, plan),
+        encryption=encryption,
+    )
+    plan = replace(plan, before_mount=before_mount(machine, drive, use, encryption))
     # Etcd gets the setting only after the last step, and a second attempt may lack the flag.
-    note = Step("note that the cluster encrypts its drives", note_init_encrypts, init_encrypts)
+    note = Step(
+        "note that the cluster encrypts its drives",
+        partial(note_init_encrypts, machine),
+        partial(init_encrypts, machine),
+    )
     first = [note] if encryption.is_required else []
-    return replace(use, steps=[*first, *steps(plan, address, get_identity, [])])
+    return replace(use, steps=[*first, *steps(machine, plan, address, get_identity, [])])
 
 
-async def _begun_cluster(plan: HostPlan) -> str:
+async def _begun_cluster(machine: Machine, plan: HostPlan) -> str:
     """Return the id of the cluster for which an earlier attempt has made a node; or nothing."""
-    if not (is_init_begun() and has_identity() and content_of(plan.disk or DISK)):
+    if not (
+        is_init_begun(machine)
+        and has_identity(machine)
+        and content_of(machine, plan.disk or machine.first_place)
+    ):
         return ""
-    if in_place := content_of(DISK):
+    if in_place := content_of(machine, machine.first_place):
         return in_place.cluster
-    TCP.use_identity(IDENTITY)
+    machine.use_identity(machine.identity_dir)
     with suppress(SheepError):
-        async with open_session(plan) as session:
+        async with machine.open_session(plan) as session:
             return session.config.cluster
     return ""
 
 
-def _ports(clients: int, peers: int | None) -> Ports:
+def _ports(machine: Machine, clients: int, peers: int | None) -> Ports:
     """Return etcd's ports. Raises UsageError: they are unusable, or not those of a first try."""
     ports = Ports(clients, clients + 1 if peers is None else peers)
     if ports.clients == ports.peers or not all(1024 <= port <= 65535 for port in ports):
@@ -149,7 +173,7 @@ def _ports(clients: int, peers: int | None) -> Ports:
     if FIRST_PORT in ports:
         raise UsageError(f"port {FIRST_PORT} is the storage daemon's: choose another for etcd")
     # A member keeps the address with which it began, whatever its settings say later.
-    if (begun := HostEtcd.here(IDENTITY)) and begun.ports != ports:
+    if (begun := host_etcd.member_here(machine, machine.identity_dir)) and begun.ports != ports:
         raise UsageError(
             f"etcd was set up here with --etcd-port {begun.ports.clients} --etcd-peer-port"
             f" {begun.ports.peers}: go on with these, or begin again after `sheepctl leave`"
@@ -158,19 +182,20 @@ def _ports(clients: int, peers: int | None) -> Ports:
 
 
 async def cluster_token(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     role = Role.MOUNT if arguments.no_storage else Role.NODE
-    token = await make_token(*await with_current_members(arguments), role)
+    token = await make_token(machine, *await with_current_members(machine, arguments), role)
     if role is Role.NODE and sys.stdout.isatty():
         say(_ADD_A_DRIVE)
     return answer(arguments, {"token": token}, f"sheepctl join {token}")
 
 
-async def make_token(etcd: str, cluster: str, role: Role) -> str:
+async def make_token(machine: Machine, etcd: str, cluster: str, role: Role) -> str:
     """Return an encoded join token."""
     with tempfile.TemporaryDirectory() as directory:
-        async with open_session(Address(etcd, cluster)) as session:
+        async with machine.open_session(Address(etcd, cluster)) as session:
             identities = Identities(session.store, session.keys)
             await identities.forget_ended(session.compare_clocks)
             await identities.issue(Path(directory), new_id(role), TOKEN, days=1)
-        network = read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")
+        network = read_file(machine.settings_file).values.get("SHEEPFS_NETWORK", "")
         return Token.pack(cluster, etcd, Path(directory))._replace(network=network).encode()

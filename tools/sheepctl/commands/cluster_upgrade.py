@@ -7,8 +7,9 @@ from argparse import Namespace
 import trio
 
 from sheepctl.output import answer, say
+from sheepctl.terminal import machine_of
 from sheepfs import __version__
-from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.nodes import look_without, say_without
 from sheepfs.core.clustermap import ClusterMap, endpoint
@@ -31,7 +32,8 @@ Hosts = dict[str, list[int]]
 
 
 async def cluster_upgrade(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
+    machine = machine_of(arguments)
+    async with machine.open_session(arguments) as session:
         left = await _behind(session)
         if arguments.json:
             return answer(arguments, {"version": __version__, "left": left})

@@ -10,7 +10,6 @@ Always holds:
 from __future__ import annotations
 
 import os
-import socket
 from argparse import Namespace
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
@@ -20,7 +19,8 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepfs.admin.base.session import Session, open_session
+from sheepctl.terminal import Terminal, has_flag, machine_of
+from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.classes import set_node_class
 from sheepfs.admin.nodes.drive_states import FAILED
@@ -31,7 +31,6 @@ from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import NodeRecord
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.node_places import read_places
-from sheepfs.net.transport import TCP
 from sheephost.devices import encrypted_drives
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import erase, has_data_of, node_on, plan_erasure
@@ -40,10 +39,13 @@ from sheephost.drives.drive_sealing import Encryption, read_encryption, try_to_s
 from sheephost.drives.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
 from sheephost.drives.node_work import forget_nodes, node_subject, place_subject
 from sheephost.drives.stopped_drive import proof_if_stopped
+from sheephost.machine.locks import exclusively
+from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import Plan, approve, execute, guarded, has_flag, recheck, recording
+from sheephost.plan.guard import approve, execute, guarded, recheck, recording
+from sheephost.plan.plan import Plan
 from sheephost.plan.proof import ACCEPT_LOSS, Proof
-from sheephost.plan.steps import Step, exclusively
+from sheephost.plan.steps import Step
 from sheephost.plan.unfinished import forget
 from sheephost.restore.restored_host import continue_restore
 from sheephost.system import host_plan
@@ -54,84 +56,109 @@ ADMITTED_S = 120.0
 
 
 async def drive_add(arguments: Namespace) -> int:
-    check_storage_host(arguments)
-    async with open_session(arguments) as session:
-        encryption = await read_encryption(session, arguments.disk)
+    machine = machine_of(arguments)
+    check_storage_host(machine, arguments)
+    async with machine.open_session(arguments) as session:
+        encryption = await read_encryption(machine, session, arguments.disk)
         async with AsyncExitStack() as record:
-            with exclusively():
-                former = node_on(arguments.disk, session.config.cluster)
-                planner = partial(_plan_addition, session, arguments, encryption)
-                (plan,) = await approve(arguments, planner)
-                subject = place_subject(host_disks.place_for(arguments.disk))
+            with exclusively(machine.setup_lock):
+                former = node_on(machine, arguments.disk, session.config.cluster)
+                planner = partial(_plan_addition, machine, session, arguments, encryption)
+                (plan,) = await approve(Terminal(arguments), planner)
+                subject = place_subject(machine, host_disks.place_for(machine, arguments.disk))
                 work = await record.enter_async_context(
-                    recording(arguments, session, "drive add", _new_drive_words(arguments), subject)
+                    recording(
+                        machine,
+                        Terminal(arguments),
+                        session,
+                        "drive add",
+                        _new_drive_words(arguments),
+                        subject,
+                    )
                 )
-                was_half_encrypted = _is_half_encrypted(arguments.disk)
+                was_half_encrypted = _is_half_encrypted(machine, arguments.disk)
                 try:
-                    await _add(session, arguments, plan)
+                    await _add(machine, session, arguments, plan)
                 except (SheepError, OSError):
                     # The attempt is undone. But that undoes neither an earlier run, nor the start
                     # of an encryption, for which this may be the only record by now.
                     if work and not (work.is_resumed or was_half_encrypted):
                         with suppress(SheepError, OSError):
-                            if not _is_half_encrypted(arguments.disk):
+                            if not _is_half_encrypted(machine, arguments.disk):
                                 await work.end()
                     raise
             if not arguments.dry_run:
-                await _admit(session, arguments, former)
+                await _admit(machine, session, arguments, former)
         if not arguments.dry_run and (await session.cluster_map()).restore:
-            await continue_restore(arguments)
+            await continue_restore(machine, arguments)
     return 0
 
 
 async def drive_replace(arguments: Namespace) -> int:
-    check_storage_host(arguments)
-    async with open_session(arguments) as session, AsyncExitStack() as record:
-        old = await find_node(session, arguments.drive)
-        encryption = await read_encryption(session, arguments.disk)
+    machine = machine_of(arguments)
+    check_storage_host(machine, arguments)
+    async with machine.open_session(arguments) as session, AsyncExitStack() as record:
+        old = await find_node(machine, session, arguments.drive)
+        encryption = await read_encryption(machine, session, arguments.disk)
         # The lock ends before the data moves, which takes hours.
-        with exclusively():
-            former = node_on(arguments.disk, session.config.cluster)
+        with exclusively(machine.setup_lock):
+            former = node_on(machine, arguments.disk, session.config.cluster)
             addition, removal = await approve(
-                arguments,
-                partial(_plan_addition, session, arguments, encryption, old.id),
-                partial(plan_removal, session, arguments, old, arguments.disk),
+                Terminal(arguments),
+                partial(_plan_addition, machine, session, arguments, encryption, old.id),
+                partial(plan_removal, machine, session, arguments, old, arguments.disk),
             )
             words = [old.id, *_new_drive_words(arguments)]
             await record.enter_async_context(
-                recording(arguments, session, "drive replace", words, node_subject(old.id))
+                recording(
+                    machine,
+                    Terminal(arguments),
+                    session,
+                    "drive replace",
+                    words,
+                    node_subject(old.id),
+                )
             )
-            await _add(session, arguments, addition)
+            await _add(machine, session, arguments, addition)
         if not arguments.dry_run:
-            new = await _admit(session, arguments, former)
+            new = await _admit(machine, session, arguments, former)
             _compare_classes(await session.cluster_map(), old.id, new)
             # Only now does the cluster know the new drive's room and class.
-            recheck(removal, await plan_removal(session, arguments, old), f"node {old.id} stays")
-        await _remove(session, arguments, old, removal)
+            recheck(
+                removal,
+                await plan_removal(machine, session, arguments, old),
+                f"node {old.id} stays",
+            )
+        await _remove(machine, session, arguments, old, removal)
     return _report_removal(arguments, old)
 
 
 async def drive_remove(arguments: Namespace) -> int:
-    check_storage_host(arguments)
-    async with open_session(arguments) as session:
+    machine = machine_of(arguments)
+    check_storage_host(machine, arguments)
+    async with machine.open_session(arguments) as session:
         try:
-            old = await find_node(session, arguments.drive)
+            old = await find_node(machine, session, arguments.drive)
         except NodeNotFoundError:
-            if not (place := _unfinished_place(Path(arguments.drive))):
+            if not (place := _unfinished_place(machine, Path(arguments.drive))):
                 raise
-            with exclusively():
-                await guarded(arguments, partial(_plan_cleanup, place))
+            with exclusively(machine.setup_lock):
+                await guarded(Terminal(arguments), partial(_plan_cleanup, machine, place))
             if not arguments.dry_run:
-                await forget(session, subjects=[place_subject(place)])
+                await forget(session, subjects=[place_subject(machine, place)])
             return 0
-        (plan,) = await approve(arguments, partial(plan_removal, session, arguments, old))
-        async with recording(arguments, session, "drive remove", [old.id], node_subject(old.id)):
-            await _remove(session, arguments, old, plan)
+        (plan,) = await approve(
+            Terminal(arguments), partial(plan_removal, machine, session, arguments, old)
+        )
+        async with recording(
+            machine, Terminal(arguments), session, "drive remove", [old.id], node_subject(old.id)
+        ):
+            await _remove(machine, session, arguments, old, plan)
     return _report_removal(arguments, old)
 
 
-def _is_half_encrypted(drive: Path) -> bool:
-    header = host_plan.header_of(drive)
+def _is_half_encrypted(machine: Machine, drive: Path) -> bool:
+    header = host_plan.header_of(machine, drive)
     return header is not None and encrypted_drives.is_unfinished(header)
 
 
@@ -141,51 +168,62 @@ def _new_drive_words(arguments: Namespace) -> list[object]:
     return [arguments.disk.absolute(), *device_class]
 
 
-async def _add(session: Session, arguments: Namespace, plan: Plan) -> None:
+async def _add(machine: Machine, session: Session, arguments: Namespace, plan: Plan) -> None:
     """Carry out an addition. It takes over from earlier work on what the drive had."""
     if arguments.dry_run:
-        await execute(arguments, plan)
+        await execute(Terminal(arguments), plan)
         return
-    await forget(session, subjects=[place_subject(host_disks.place_for(arguments.disk))])
-    if plan.erases and (header := host_plan.header_of(arguments.disk)):
+    await forget(
+        session, subjects=[place_subject(machine, host_disks.place_for(machine, arguments.disk))]
+    )
+    if plan.erases and (header := host_plan.header_of(machine, arguments.disk)):
         # Now, because the header that names a conversion is about to be replaced.
         places = await read_places(session.catalog.records)
         await forget_nodes(session, [n.id for n in places if str(header_uuid(n)) == header.uuid])
-    await execute(arguments, plan)
+    await execute(Terminal(arguments), plan)
     await forget_nodes(session, [erasure.node for erasure in plan.erases if erasure.node])
 
 
-async def _remove(session: Session, arguments: Namespace, old: NodeRecord, plan: Plan) -> None:
+async def _remove(
+    machine: Machine, session: Session, arguments: Namespace, old: NodeRecord, plan: Plan
+) -> None:
     """Carry out a removal, which makes all other work on that drive needless."""
-    place = await own_place(session, old)
-    await execute(arguments, plan)
+    place = await own_place(machine, session, old)
+    await execute(Terminal(arguments), plan)
     if not arguments.dry_run:
         await forget_nodes(session, [old.id])
         if place:
-            await forget(session, subjects=[place_subject(place)])
+            await forget(session, subjects=[place_subject(machine, place)])
 
 
-def check_storage_host(arguments: Namespace) -> None:
+def check_storage_host(machine: Machine, arguments: Namespace) -> None:
     """Raise UsageError if this host cannot have drives in the cluster that the arguments name."""
-    if TCP.identity is not None and TCP.identity.me.role is not Role.NODE:
+    if machine.identity is not None and machine.identity.me.role is not Role.NODE:
         raise UsageError(
             "this host joined without storage: run `sheepctl leave`, then join with the command"
             " from `sheepctl cluster token` and --drive"
         )
-    host_plan.check_host(needs_etcd=False)
-    host_disks.refuse_other_cluster(arguments.etcd, arguments.cluster)
+    host_plan.check_host(machine, needs_etcd=False)
+    host_disks.refuse_other_cluster(machine, arguments.etcd, arguments.cluster)
 
 
 async def _plan_addition(
-    session: Session, arguments: Namespace, encryption: Encryption, old: int | None = None
+    machine: Machine,
+    session: Session,
+    arguments: Namespace,
+    encryption: Encryption,
+    old: int | None = None,
 ) -> Plan:
     """Return the plan for the new drive `arguments.disk`, which may replace the node `old`."""
     drive = arguments.disk
-    place = host_disks.place_for(drive)
-    *prepare, start = host_disks.disk_steps(drive, arguments.device_class or "")
+    place = host_disks.place_for(machine, drive)
+    *prepare, start = host_disks.disk_steps(machine, drive, arguments.device_class or "")
     members = (await session.cluster_map()).nodes
     if old is not None and old in members:
-        note, node = host_disks.note_replacement(place, old), node_on(drive, session.config.cluster)
+        note, node = (
+            host_disks.note_replacement(machine, place, old),
+            node_on(machine, drive, session.config.cluster),
+        )
         if node == old:
             raise UsageError(f"{drive} is the drive of node {old}: name the new drive")
         if node in members and not note.is_done():
@@ -196,21 +234,28 @@ async def _plan_addition(
         prepare.append(note)
     removed = await removed_nodes(session)
     cluster, is_urgent = session.config.cluster, await lacks_copies(session)
-    plan = await plan_drive(drive, place, cluster, removed, encryption, is_urgent=is_urgent)
-    first = [*prove_unneeded(plan, session, ACCEPT_LOSS), *before_mount(drive, plan, encryption)]
+    plan = await plan_drive(
+        machine, drive, place, cluster, removed, encryption, is_urgent=is_urgent
+    )
+    first = [
+        *prove_unneeded(plan, session, ACCEPT_LOSS),
+        *before_mount(machine, drive, plan, encryption),
+    ]
     return replace(plan, steps=[*first, *prepare, *plan.steps, start])
 
 
-async def _admit(session: Session, arguments: Namespace, former: int | None) -> int:
+async def _admit(
+    machine: Machine, session: Session, arguments: Namespace, former: int | None
+) -> int:
     """Return the new drive's node once the cluster uses it. `former` was on the drive before."""
     drive, device_class = arguments.disk, arguments.device_class
-    node = await wait_admitted(session, host_disks.place_for(drive))
+    node = await wait_admitted(machine, session, host_disks.place_for(machine, drive))
     found = (await session.cluster_map()).nodes[node].device_class
     if device_class:
         # The daemon's option counts from its first moment, but only this outlasts a reinstall.
         found = await set_node_class(session, node, device_class)
-    host_disks.repeat_failed_export()
-    await try_to_seal(session)
+    host_disks.repeat_failed_export(machine)
+    await try_to_seal(machine, session)
     data = "keeps the data that it has" if node == former else "gets its share of the data"
     print(f"{drive} is in the cluster as node {node}, of class {found}. It {data}.")
     return node
@@ -227,9 +272,9 @@ def _compare_classes(found: ClusterMap, old: int, new: int) -> None:
         )
 
 
-async def wait_admitted(session: Session, place: Path) -> int:
+async def wait_admitted(machine: Machine, session: Session, place: Path) -> int:
     """Return the node at a data directory once the cluster map has it."""
-    node = node_on(place, session.config.cluster)
+    node = node_on(machine, place, session.config.cluster)
     with trio.move_on_after(ADMITTED_S):
         while node is not None:
             known = (await session.cluster_map()).nodes.get(node)
@@ -242,9 +287,9 @@ async def wait_admitted(session: Session, place: Path) -> int:
     )
 
 
-async def find_node(session: Session, name: str) -> NodeRecord:
+async def find_node(machine: Machine, session: Session, name: str) -> NodeRecord:
     """Return this host's node with a number, serial number, device or directory (UsageError)."""
-    places, host = await read_places(session.catalog.records), socket.gethostname()
+    places, host = await read_places(session.catalog.records), machine.name()
     found = [each for each in places if name == str(each.id)]
     found = found or [each for each in places if name and name == each.serial]
     if found and all(each.host != host for each in found):
@@ -253,7 +298,7 @@ async def find_node(session: Session, name: str) -> NodeRecord:
             f" that host is dead: sheepctl host remove {found[0].host}"
         )
     own = [each for each in found or places if each.host == host]
-    found = own if found else [each for each in own if _is_at(each, Path(name))]
+    found = own if found else [each for each in own if _is_at(machine, each, Path(name))]
     if not found:
         raise NodeNotFoundError(
             f"this host has no drive {excerpt(name)}: give its NODE from `sheepctl drive list`"
@@ -266,58 +311,70 @@ async def find_node(session: Session, name: str) -> NodeRecord:
     return max(current or found, key=lambda each: each.id)
 
 
-def _is_at(node: NodeRecord, path: Path) -> bool:
+def _is_at(machine: Machine, node: NodeRecord, path: Path) -> bool:
     # Not by the recorded device: after a boot, that name may belong to another drive.
-    place = host_disks.place_of(node)
+    place = host_disks.place_of(machine, node)
     if path.absolute() in (place, Path(node.directory)):
         return True
     if place is None:
         return False
-    return host_plan.is_used(path, place) or host_plan.listed_places(path).get(place, False)
+    return host_plan.is_used(machine, path, place) or host_plan.listed_places(machine, path).get(
+        place, False
+    )
 
 
-def _unfinished_place(drive: Path) -> Path | None:
+def _unfinished_place(machine: Machine, drive: Path) -> Path | None:
     """Return the data directory of a drive that was set up here, but whose node never ran here."""
-    place = host_disks.place_for(drive)
-    is_listed = host_plan.listed_places(drive).get(place)
-    if not (is_listed or host_plan.is_used(drive, place) or drive.absolute() == place):
+    place = host_disks.place_for(machine, drive)
+    is_listed = host_plan.listed_places(machine, drive).get(place)
+    if not (is_listed or host_plan.is_used(machine, drive, place) or drive.absolute() == place):
         return None
-    return place if place in host_disks.all_places() else None
+    return place if place in host_disks.all_places(machine) else None
 
 
-async def _plan_cleanup(place: Path) -> Plan:
+async def _plan_cleanup(machine: Machine, place: Path) -> Plan:
     return Plan(
-        [host_disks.stop_daemon(place), host_disks.release_place(place)],
+        [host_disks.stop_daemon(machine, place), host_disks.release_place(machine, place)],
         warnings=[f"{place} has a node's data."] if host_plan.has_node(place) else [],
         notes=[f"The cluster knows no node at {place}. Nothing there is erased."],
-        refusals=[f"the node at {place} is running"] if host_plan.is_running(place) else [],
+        refusals=[f"the node at {place} is running"]
+        if host_plan.is_running(machine, place)
+        else [],
     )
 
 
 async def plan_removal(
-    session: Session, arguments: Namespace, old: NodeRecord, successor: Path | None = None
+    machine: Machine,
+    session: Session,
+    arguments: Namespace,
+    old: NodeRecord,
+    successor: Path | None = None,
 ) -> Plan:
     """Return the plan for taking a drive out, after the drive `successor` has been added."""
     view = await ClusterView.read(session)
     plan = Plan([Step(f"remove node {old.id}", lambda: None, lambda: True)])
     if old.id in view.map.nodes:
-        is_new = successor and node_on(successor, session.config.cluster) not in view.running
-        plan = await _plan_node(view.with_successor(old.id) if is_new else view, arguments, old.id)
-    place = await own_place(session, old)
-    if place is None or (successor and host_disks.place_for(successor) == place):
+        is_new = (
+            successor and node_on(machine, successor, session.config.cluster) not in view.running
+        )
+        plan = await _plan_node(
+            machine, view.with_successor(old.id) if is_new else view, arguments, old.id
+        )
+    place = await own_place(machine, session, old)
+    if place is None or (successor and host_disks.place_for(machine, successor) == place):
         return plan
-    steps = [*plan.steps, host_disks.stop_daemon(place)]
-    if _is_left_behind(place, old):
+    steps = [*plan.steps, host_disks.stop_daemon(machine, place)]
+    if _is_left_behind(machine, place, old):
         # After the node's removal, so that the rebuild of a failed drive does not wait for it.
         steps.append(Proof(session, [old.id], "remove").step)
-        steps.append(Step(f"delete the files in {place}", partial(erase, place)))
-        files = plan_erasure(place)
+        steps.append(Step(f"delete the files in {place}", partial(erase, machine, place)))
+        files = plan_erasure(machine, place)
         notes = [*plan.notes, f"Its files in {place} will be deleted.", *files.notes]
         plan = replace(plan, erases=files.erases, notes=notes)
-    return replace(plan, steps=[*steps, host_disks.release_place(place)])
+    return replace(plan, steps=[*steps, host_disks.release_place(machine, place)])
 
 
-async def _plan_node(view: ClusterView, arguments: Namespace, node: int) -> Plan:
+async def _plan_node(machine: Machine, view: ClusterView, arguments: Namespace, node: int) -> Plan:
     """Return the cluster's part in the removal of a drive."""
     plan, hints = await view.plan_removal([node]), []
     accept_loss = has_flag(arguments, "accept_loss")
@@ -330,7 +387,7 @@ async def _plan_node(view: ClusterView, arguments: Namespace, node: int) -> Plan
         effect = "Its data moves to other drives first, which can take hours."
         failed = (other.node for other in view.drives.values() if other.state == FAILED)
         hints = [f"Node {n} has failed: did you mean that one?" for n in failed if n != node]
-    elif proof := await proof_if_stopped(view, [node], "remove"):
+    elif proof := await proof_if_stopped(machine, view, [node], "remove"):
         steps.insert(0, proof.step)
     if plan.refusals:
         needed = f"the drive of node {node} is still needed: {'; '.join(plan.refusals)}"
@@ -343,20 +400,24 @@ async def _drain(session: Session, node: int) -> None:
     await empty(session, await session.cluster_map(), [node])
 
 
-async def own_place(session: Session, old: NodeRecord) -> Path | None:
+async def own_place(machine: Machine, session: Session, old: NodeRecord) -> Path | None:
     """Return a node's data directory; None if it has none here, or another node has it now."""
-    if (place := host_disks.place_of(old)) is None:
+    if (place := host_disks.place_of(machine, old)) is None:
         return None
     gone = {old.id, *await removed_nodes(session)}
     others = (each for each in await read_places(session.catalog.records) if each.id not in gone)
     # The drive is read only if the records leave a doubt, because a failed drive may hang.
-    is_shared = any(each.host == old.host and host_disks.place_of(each) == place for each in others)
-    return place if not is_shared or has_data_of(place, old) else None
+    is_shared = any(
+        each.host == old.host and host_disks.place_of(machine, each) == place for each in others
+    )
+    return place if not is_shared or has_data_of(machine, place, old) else None
 
 
-def _is_left_behind(place: Path, old: NodeRecord) -> bool:
+def _is_left_behind(machine: Machine, place: Path, old: NodeRecord) -> bool:
     """Return whether a node's files are on the host's own file system, where they would stay."""
-    return not (host_plan.is_mounted(place) or os.path.islink(place)) and has_data_of(place, old)
+    return not (host_plan.is_mounted(machine, place) or os.path.islink(place)) and has_data_of(
+        machine, place, old
+    )
 
 
 def _report_removal(arguments: Namespace, old: NodeRecord) -> int:

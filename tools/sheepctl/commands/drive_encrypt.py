@@ -13,7 +13,6 @@ Always holds:
 
 from __future__ import annotations
 
-import socket
 from argparse import Namespace
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -25,7 +24,8 @@ import trio
 
 from sheepctl.commands.drive_changes import check_storage_host, find_node, own_place, wait_admitted
 from sheepctl.output import answer, say
-from sheepfs.admin.base.session import Session, open_session
+from sheepctl.terminal import Terminal, machine_of
+from sheepfs.admin.base.session import Session
 from sheepfs.admin.nodes.classes import set_node_class
 from sheepfs.admin.nodes.drive_states import FAILED, HANGING
 from sheepfs.admin.nodes.node_groups import holding
@@ -53,10 +53,13 @@ from sheephost.drives.drive_conversion import header_uuid
 from sheephost.drives.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheephost.drives.new_drive import plan_encryption, unsaved_key_warning
 from sheephost.drives.node_work import node_subject
+from sheephost.machine.locks import exclusively_async, lock_file, try_to_lock
+from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import Plan, approve, execute
+from sheephost.plan.guard import approve, execute
+from sheephost.plan.plan import Plan
 from sheephost.plan.proof import Proof
-from sheephost.plan.steps import Step, carry_out, exclusively_async, lock_file, run, try_to_lock
+from sheephost.plan.steps import Step, do_pending
 from sheephost.plan.unfinished import LAST_WORD_S
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.system import host_plan
@@ -64,7 +67,6 @@ from sheephost.system.known_cluster import removed_nodes
 from sheephost.system.restart_check import check_restart
 from sheephost.system.restart_turn import Turn
 
-LOCK = Path("/run/sheepctl-encrypt.lock")
 POLL_S = 2.0
 STEADY_S = 5.0
 """How long the cluster must stay well at the end. Health may take this long to notice (I20)."""
@@ -76,29 +78,30 @@ _SEE_STATUS = "See `sheepctl cluster status`"
 
 
 async def drive_encrypt(arguments: Namespace) -> int:
-    check_storage_host(arguments)
-    async with open_session(arguments) as session:
-        encryption = await read_encryption(session, None)
+    machine = machine_of(arguments)
+    check_storage_host(machine, arguments)
+    async with machine.open_session(arguments) as session:
+        encryption = await read_encryption(machine, session, None)
         if not encryption.is_required:
             raise UsageError("turn encryption on first: sheepctl cluster security --encrypt")
-        old = await _find_old_node(session, arguments.drive)
+        old = await _find_old_node(machine, session, arguments.drive)
         if not old.encryption:
             raise UsageError(f"an older version runs node {old.id}: sheepctl host restart")
         if old.encryption != PLAIN:
             content = {"node": old.id, "new_node": old.id, **Plan().content()}
             return answer(arguments, content, f"The drive of node {old.id} is encrypted already.")
-        conversion = Conversion(session, arguments, old, encryption)
+        conversion = Conversion(machine, session, arguments, old, encryption)
         try:
-            (plan,) = await approve(arguments, conversion.plan)
+            (plan,) = await approve(Terminal(arguments), conversion.plan)
         except SheepError:
             if not arguments.dry_run:
                 await conversion.free_abandoned_turn()
             raise
         if arguments.dry_run:
-            await execute(arguments, plan)
+            await execute(Terminal(arguments), plan)
             return answer(arguments, {"node": old.id, "new_node": None, **plan.content()})
         async with conversion.running():
-            await execute(arguments, plan)
+            await execute(Terminal(arguments), plan)
     for warning in unsaved_key_warning(encryption):
         say(warning)
     new = conversion.new_node
@@ -106,14 +109,14 @@ async def drive_encrypt(arguments: Namespace) -> int:
     return answer(arguments, {"node": old.id, "new_node": new, **plan.content()}, done)
 
 
-async def _find_old_node(session: Session, name: str) -> NodeRecord:
+async def _find_old_node(machine: Machine, session: Session, name: str) -> NodeRecord:
     """Like `find_node`. For a drive whose conversion has begun, it returns the former node."""
     places = await read_places(session.catalog.records)
-    former = {header_uuid(old).hex: old for old in places if old.host == socket.gethostname()}
+    former = {header_uuid(old).hex: old for old in places if old.host == machine.name()}
     try:
-        found = await find_node(session, name)
+        found = await find_node(machine, session, name)
     except NodeNotFoundError:
-        header = host_plan.header_of(Path(name))
+        header = host_plan.header_of(machine, Path(name))
         if not (header and (old := former.get(header.uuid.replace("-", "")))):
             raise
         return old
@@ -128,8 +131,14 @@ class Conversion:
     """
 
     def __init__(
-        self, session: Session, arguments: Namespace, old: NodeRecord, encryption: Encryption
+        self,
+        machine: Machine,
+        session: Session,
+        arguments: Namespace,
+        old: NodeRecord,
+        encryption: Encryption,
     ) -> None:
+        self._machine = machine
         self._session, self._arguments = session, arguments
         self._old, self._encryption = old, encryption
         subject = node_subject(old.id)
@@ -151,19 +160,25 @@ class Conversion:
             gone = f"the drive became node {new.id}, which was removed too"
             return Plan([take, finish], refusals=[gone] if new.id in removed else [])
 
-        place = await own_place(session, old)
+        place = await own_place(self._machine, session, old)
         # Before the drive is read, because a broken one may hang.
         if (drive := view.drives.get(old.id)) and drive.state in (FAILED, HANGING):
             advice = f"sheepctl drive replace {old.id} DEVICE"
             return Plan(refusals=[f"the drive of node {old.id} is broken. Replace it: {advice}"])
-        device = drive_conversion.find_device(old, place, is_removed=old.id in removed)
+        device = drive_conversion.find_device(
+            self._machine, old, place, is_removed=old.id in removed
+        )
         if old.id not in removed:
             departure = await self._plan_departure(view, place)
         else:
-            is_intact = not host_plan.header_of(device)
+            is_intact = not host_plan.header_of(self._machine, device)
             departure = Plan(refusals=await self._reasons_to_keep(view) if is_intact else [])
         erasure = self._plan_erasure(device, place)
-        start = _on_host(f"start a new node on {device}", partial(_start, device, place))
+        start = _on_host(
+            self._machine,
+            f"start a new node on {device}",
+            partial(_start, self._machine, device, place),
+        )
         return replace(
             erasure,
             steps=[take, *departure.steps, *erasure.steps, start, finish],
@@ -189,7 +204,11 @@ class Conversion:
         if obstacles := lasting or ([] if is_resumed else passing):
             return Plan(refusals=[self._not_now(view, obstacles[0])])
 
-        steps = [host_disks.set_class(place, wish.device_class)] if wish.device_class else []
+        steps = (
+            [host_disks.set_class(self._machine, place, wish.device_class)]
+            if wish.device_class
+            else []
+        )
         if why_no_drain(view, node):
             plan = await plan_absence(view, node)
             steps.append(self._proof.step)
@@ -223,34 +242,48 @@ class Conversion:
 
     def _plan_erasure(self, device: Path, place: Path | None) -> Plan:
         """Return the plan that leaves an empty, encrypted file system on the drive."""
-        header = host_plan.header_of(device)
+        header = host_plan.header_of(self._machine, device)
         if header and not encrypted_drives.is_unfinished(header):
             return Plan()
         what = "its encryption is unfinished" if header else f"the data of node {self._old.id}"
-        if host_plan.needs_format(device):
+        if host_plan.needs_format(self._machine, device):
             what = "it has no file system any more, but may have other data"
-        has_data = not (header or host_plan.needs_format(device))
+        has_data = not (header or host_plan.needs_format(self._machine, device))
         node = self._old.id if has_data else 0
-        plan = plan_encryption(device, self._encryption, what, is_harmless=bool(header), node=node)
-        steps = [_on_host(*host_disks.stop_daemon(place))] if place else []
+        plan = plan_encryption(
+            self._machine, device, self._encryption, what, is_harmless=bool(header), node=node
+        )
+        steps = (
+            [_on_host(self._machine, *host_disks.stop_daemon(self._machine, place))]
+            if place
+            else []
+        )
         if has_data:
             steps.append(self._proof.step)
         if not header:
-            give_up = partial(drive_conversion.give_up_file_system, device, self._old)
+            give_up = partial(
+                drive_conversion.give_up_file_system, self._machine, device, self._old
+            )
             title = f"unmount {device}, and give it a LUKS header"
-            steps.append(_on_host(title, give_up, check=self._check_unneeded))
+            steps.append(_on_host(self._machine, title, give_up, check=self._check_unneeded))
         if place:
-            unlist = partial(host_plan.unlist, place)
-            steps.append(_on_host(f"remove its old line from {host_plan.FSTAB}", unlist))
-        steps.append(_on_host(f"overwrite and encrypt {device}", partial(self._encrypt, device)))
-        mounts = drive_conversion.other_mounts(device, place)
+            unlist = partial(host_plan.unlist, self._machine, place)
+            steps.append(
+                _on_host(self._machine, f"remove its old line from {self._machine.fstab}", unlist)
+            )
+        steps.append(
+            _on_host(
+                self._machine, f"overwrite and encrypt {device}", partial(self._encrypt, device)
+            )
+        )
+        mounts = drive_conversion.other_mounts(self._machine, device, place)
         refusals = [f"{device} is also mounted at {path}: unmount that first" for path in mounts]
         return replace(plan, steps=steps, refusals=[*plan.refusals, *refusals])
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Keep the turn once a step has taken it, and free it on success. Raises SheepError."""
-        with lock_file(LOCK) as lock:
+        with lock_file(self._machine.encrypt_lock) as lock:
             if not try_to_lock(lock):
                 raise TerminalError("`sheepctl drive encrypt` is running on this host already")
             async with self._turn.running():
@@ -262,7 +295,7 @@ class Conversion:
 
     async def free_abandoned_turn(self) -> None:
         """Free the turn of an earlier run that was killed before it had changed anything."""
-        with suppress(SheepError, OSError), lock_file(LOCK) as lock:
+        with suppress(SheepError, OSError), lock_file(self._machine.encrypt_lock) as lock:
             if try_to_lock(lock):
                 await self._free_turn_if_unchanged()
 
@@ -310,13 +343,13 @@ class Conversion:
         unit = f"{host_plan.unit_of(place)}.service"
         try:
             await self._wait_until_spare()
-            await _stop(unit)
+            await _stop(self._machine, unit)
             await self._wait_voted_out()
             await self._remove()
         except BaseException:
             # Its data is intact, and another node may have failed meanwhile.
             with suppress(TerminalError):
-                run("systemctl", "start", "--no-block", unit)
+                self._machine.run("systemctl", "start", "--no-block", unit)
             raise
 
     async def _wait_voted_out(self) -> None:
@@ -329,28 +362,31 @@ class Conversion:
         raise TerminalError(f"node {self._old.id} stays, because no leader has noticed its stop")
 
     def _encrypt(self, device: Path) -> None:
-        header, uuid = host_plan.header_of(device), str(header_uuid(self._old))
+        header, uuid = host_plan.header_of(self._machine, device), str(header_uuid(self._old))
         if header is None or header.uuid != uuid:
             raise UsageError(f"{device} has other content than the plan showed, and is left alone")
         keyring = self._encryption.keyring
-        encrypted_drives.encrypt(device, header, keyring, uuid, trio.from_thread.check_cancelled)
+        encrypted_drives.encrypt(
+            self._machine, device, header, keyring, uuid, trio.from_thread.check_cancelled
+        )
 
     async def _finish(self) -> None:
         session, new = self._session, await self._successor()
-        if new is None or (place := host_disks.place_of(new)) is None:
+        if new is None or (place := host_disks.place_of(self._machine, new)) is None:
             raise TerminalError(f"no node has started on the encrypted drive. {_SEE_STATUS}")
-        self.new_node = await wait_admitted(session, place)
-        await _inherit(session, self._old.id, new.id, place)
-        host_disks.repeat_failed_export()
-        await try_to_seal(session)
+        self.new_node = await wait_admitted(self._machine, session, place)
+        await _inherit(self._machine, session, self._old.id, new.id, place)
+        host_disks.repeat_failed_export(self._machine)
+        await try_to_seal(self._machine, session)
         # A site may convert all its drives between two hourly exports.
-        await copy_to_drives(self._arguments)
-        await _wait_well(session, new.id)
+        await copy_to_drives(self._machine, self._arguments)
+        await _wait_well(self._machine, session, new.id)
         if damage := await find_damage(await ClusterView.read(session)):
             raise TerminalError(f"the drive is encrypted, and is node {new.id}. But {damage[0]}")
 
 
 def _on_host(
+    machine: Machine,
     what: str,
     do: Callable[[], object],
     is_done: Callable[[], bool] = lambda: False,
@@ -362,7 +398,7 @@ def _on_host(
     """
 
     async def locked() -> None:
-        async with exclusively_async():
+        async with exclusively_async(machine.setup_lock):
             if check:
                 await check()
             await trio.to_thread.run_sync(do)
@@ -370,17 +406,16 @@ def _on_host(
     return Step(what, locked, is_done)
 
 
-async def _stop(unit: str) -> None:
+async def _stop(machine: Machine, unit: str) -> None:
     """Stop a daemon, but leave it enabled: after a power cut, its node comes back by itself."""
-    await trio.to_thread.run_sync(run, "systemctl", "stop", unit)
+    await trio.to_thread.run_sync(machine.run, "systemctl", "stop", unit)
 
 
-def _start(device: Path, former_place: Path | None) -> None:
+def _start(machine: Machine, device: Path, former_place: Path | None) -> None:
     """Do what `drive add` does. At its former place, the drive keeps its daemon's settings."""
-    settings = host_disks.settings_of(host_disks.place_for(device, former_place))
+    settings = host_disks.settings_of(machine, host_disks.place_for(machine, device, former_place))
     before = host_disks.listen_address(settings)
-    steps = list(host_disks.disk_steps(device, preferred=former_place))
-    carry_out(steps, dry_run=False, is_quiet=True)
+    do_pending(host_disks.disk_steps(machine, device, preferred=former_place))
     if (address := host_disks.listen_address(settings)) != before:
         say(f"the new node has another port, which the firewall must allow: {address}")
 
@@ -394,10 +429,10 @@ async def _wanted_rack(session: Session, node: int) -> str:
     return record.wanted if record else ""
 
 
-async def _inherit(session: Session, old: int, new: int, place: Path) -> None:
+async def _inherit(machine: Machine, session: Session, old: int, new: int, place: Path) -> None:
     """Give a new node the class and rack that were chosen for the old one, if it has none."""
     # etcd forgets the class of a removed node, so the plan has put it into the daemon's settings.
-    device_class = host_disks.class_of(place)
+    device_class = host_disks.class_of(machine, place)
     if device_class and not (await _wish_of(session, new)).device_class:
         await set_node_class(session, new, device_class)
     rack = await _wanted_rack(session, old)
@@ -405,7 +440,7 @@ async def _inherit(session: Session, old: int, new: int, place: Path) -> None:
         await change_racks(session.catalog.records, [new], wanted=rack)
 
 
-async def _wait_well(session: Session, node: int) -> None:
+async def _wait_well(machine: Machine, session: Session, node: int) -> None:
     """Wait until a new node has its share, and the cluster has been well for STEADY_S."""
     well_since = next_note = moved_at = trio.current_time()
     most_groups = 0
@@ -418,7 +453,7 @@ async def _wait_well(session: Session, node: int) -> None:
                     on_progress(held.sync, held.total)
                 if held.sync > most_groups:
                     most_groups, moved_at = held.sync, trio.current_time()
-                troubles = recovering(found) or [*(await check_restart(session)).troubles]
+                troubles = recovering(found) or [*(await check_restart(machine, session)).troubles]
                 if not troubles and (count := groups_short_of_copies(found, found.nodes)):
                     troubles = [f"{count} groups lack copies"]
             except NO_ANSWER as error:

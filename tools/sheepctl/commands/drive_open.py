@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from argparse import Namespace
 
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
+from sheepctl.terminal import machine_of
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
 from sheephost.devices import drive_keys, encrypted_drives
@@ -14,14 +14,18 @@ from sheephost.system import host_plan
 
 
 async def drive_open(arguments: Namespace) -> int:
-    if os.geteuid() != 0:
+    machine = machine_of(arguments)
+    if not machine.is_root():
         raise UsageError("this changes the host: run it as root")
     device = arguments.disk
-    if (header := host_plan.header_of(device)) is None:
+    if (header := host_plan.header_of(machine, device)) is None:
         raise UsageError(f"{device} is no encrypted drive. `lsblk --fs` lists those as crypto_LUKS")
     if arguments.key:
-        drive_keys.offer([read_cluster_key(arguments.key)])
-    mapping, key_file = encrypted_drives.unlock(device, header), drive_keys.key_file(header.uuid)
+        drive_keys.offer(machine, [read_cluster_key(arguments.key)])
+    mapping, key_file = (
+        encrypted_drives.unlock(machine, device, header),
+        drive_keys.key_file(machine, header.uuid),
+    )
     return answer(
         arguments,
         {"device": str(mapping), "key_file": str(key_file)},

@@ -8,6 +8,7 @@ from contextlib import suppress
 from sheepctl.commands.drive_changes import drive_add
 from sheepctl.json_errors import error_content
 from sheepctl.output import answer, print_json, print_table
+from sheepctl.terminal import machine_of
 from sheepfs.admin.base.session import open_session
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.host_states import Host
@@ -22,7 +23,7 @@ from sheepfs.admin.nodes.nodes import StopCheck, silent_nodes
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.net.transport import TCP
 from sheepfs.runtime.units import format_duration, parse_duration
-from sheephost.plan.unfinished import Work, work_record
+from sheephost.plan.unfinished import Work, record_on
 from sheephost.procedures.upkeep import Upkeep
 from sheephost.system.enrollment import refuse_expired
 from sheephost.system.known_cluster import with_current_members
@@ -58,7 +59,8 @@ def _remarks(host: Host) -> str:
 
 
 async def host_ok_to_stop(arguments: Namespace) -> int:
-    async with open_session(await with_current_members(arguments)) as session:
+    machine = machine_of(arguments)
+    async with open_session(await with_current_members(machine, arguments)) as session:
         host = await known_host(session, arguments.host)
         check = await ok_to_stop(session, host, wait=arguments.wait)
     content = {"host": host.name, "ok": check.ok, "problems": check.problems}
@@ -67,10 +69,11 @@ async def host_ok_to_stop(arguments: Namespace) -> int:
 
 
 async def host_maintenance(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     expected_s = 0.0 if arguments.end else parse_duration(arguments.length, "--for")
     if not (arguments.end or 0 < expected_s <= LONGEST_MAINTENANCE_S):
         raise UsageError(f"--for {arguments.length}: use a time of up to 30d")
-    async with open_session(await with_current_members(arguments)) as session:
+    async with open_session(await with_current_members(machine, arguments)) as session:
         host = await known_host(session, arguments.host)
         if arguments.end:
             await maintain(session, host, 0.0)
@@ -111,10 +114,14 @@ async def host_add_disk(arguments: Namespace) -> int:
 
 
 async def host_upkeep(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     if TCP.identity is not None:
-        refuse_expired(TCP.identity.directory)
+        refuse_expired(machine, TCP.identity.directory)
     async with open_session(arguments) as session:
-        upkeep, work = Upkeep(session, arguments.etcd), Work(session, work_record("host upkeep"))
+        upkeep, work = (
+            Upkeep(machine, session, arguments.etcd),
+            Work(session, record_on(machine.name(), "host upkeep")),
+        )
         async with work.running():
             # A full etcd takes no record, but some chores need no write.
             with suppress(SheepError):

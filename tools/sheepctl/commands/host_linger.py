@@ -15,7 +15,8 @@ from contextlib import suppress
 import trio
 
 from sheepctl.output import answer, say
-from sheepfs.admin.base.session import Session, open_session
+from sheepctl.terminal import machine_of
+from sheepfs.admin.base.session import Session
 from sheepfs.admin.nodes.host_states import Host, etcd_without, is_at
 from sheepfs.admin.nodes.hosts import hosts_with
 from sheepfs.admin.nodes.node_groups import without
@@ -27,6 +28,7 @@ from sheepfs.core.records import Purpose
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError, leased
 from sheepfs.runtime.units import format_duration, parse_duration
+from sheephost.machine.machine import Machine
 from sheephost.system.enrollment import host_name
 from sheephost.system.host_plan import own_address
 from sheephost.system.known_cluster import with_current_members
@@ -41,14 +43,17 @@ LAST_LOOK_S = 3.0
 
 
 async def host_linger(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     longest_s = parse_duration(arguments.length, "--for")
     if not 0 < longest_s <= LONGEST_S:
         raise UsageError(f"--for {arguments.length}: use a time of up to 15m")
-    wait = _Wait(longest_s)
+    wait = _Wait(machine, longest_s)
     with trio.move_on_after(longest_s), wait.patience:
         while True:
             with suppress(*NO_ANSWER, LeaseGoneError):
-                async with open_session(await with_current_members(arguments)) as session:
+                async with machine.open_session(
+                    await with_current_members(machine, arguments)
+                ) as session:
                     await wait.until_unneeded(session)
                 return answer(arguments, {"ok": True, "disks": []}, "no disk needs this host")
             await trio.sleep(POLL_S)
@@ -67,7 +72,8 @@ class _Wait:
         patience: ends when etcd has not answered for too long.
     """
 
-    def __init__(self, longest_s: float) -> None:
+    def __init__(self, machine: Machine, longest_s: float) -> None:
+        self._machine = machine
         self._longest_s = longest_s
         self.disks: list[str] = []
         self.patience = trio.move_on_after(WITHOUT_ETCD_S)
@@ -97,7 +103,7 @@ class _Wait:
 
     async def _update(self, session: Session, lease: int) -> bool:
         """Look again; return whether etcd loses its quorum with this host."""
-        disks, is_last_of_etcd = await _look(session, lease)
+        disks, is_last_of_etcd = await _look(self._machine, session, lease)
         self.patience.deadline = trio.current_time() + WITHOUT_ETCD_S
         if disks and disks != self.disks:
             longest = format_duration(self._longest_s)
@@ -106,11 +112,11 @@ class _Wait:
         return is_last_of_etcd
 
 
-async def _look(session: Session, lease: int) -> tuple[list[str], bool]:
+async def _look(machine: Machine, session: Session, lease: int) -> tuple[list[str], bool]:
     """Announce the shutdown; return the disks that need this host, and whether etcd does."""
     found = await session.cluster_map()
     hosts = await hosts_with(session, found, await session.statuses(found), names={})
-    me = _this_one([host for host in hosts if host.address])
+    me = _this_one(machine, [host for host in hosts if host.address])
     if me is None:
         return [], False
     stopping = session.keys.stopping
@@ -136,9 +142,9 @@ async def _look(session: Session, lease: int) -> tuple[list[str], bool]:
     return await _in_use(session, found.pools if stalls_all else pools), is_last_of_etcd
 
 
-def _this_one(hosts: Collection[Host]) -> Host | None:
-    here = [host for host in hosts if own_address([host.address])]
-    return next(iter([*here, *(host for host in hosts if host.name == host_name())]), None)
+def _this_one(machine: Machine, hosts: Collection[Host]) -> Host | None:
+    here = [host for host in hosts if own_address(machine, [host.address])]
+    return next(iter([*here, *(host for host in hosts if host.name == host_name(machine))]), None)
 
 
 async def _in_use(session: Session, pools: Collection[int]) -> list[str]:

@@ -16,20 +16,20 @@ from __future__ import annotations
 
 import math
 import os
-import socket
 from argparse import Namespace
 from contextlib import suppress
 
 import trio
 
 from sheepctl.output import answer, say
-from sheepfs.admin.base.session import open_session
+from sheepctl.terminal import machine_of
 from sheepfs.admin.nodes.lost_mounts import dismiss_lost_mount
 from sheepfs.admin.nodes.readiness import Readiness, readiness
 from sheepfs.core.node_status import answering
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve
 from sheepfs.mount.worker_paths import front_of
+from sheephost.machine.machine import Machine
 
 LONGEST_S = 60.0
 """For the locks."""
@@ -45,9 +45,10 @@ SAY_EVERY_S = 15.0
 
 
 async def host_await_locks(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     began, mount = trio.current_time(), resolve(str(arguments.mount))
-    are_locks_gone = await _await_locks(arguments, mount)
-    problems = list(await _await_groups(arguments, began))
+    are_locks_gone = await _await_locks(machine, arguments, mount)
+    problems = list(await _await_groups(machine, arguments, began))
     if not are_locks_gone:
         problems.append(f"disks may still be locked for {mount}")
     if not problems:
@@ -58,14 +59,14 @@ async def host_await_locks(arguments: Namespace) -> int:
     return 1
 
 
-async def _await_locks(arguments: Namespace, mount: str) -> bool:
+async def _await_locks(machine: Machine, arguments: Namespace, mount: str) -> bool:
     """Return whether the locks of the former mount have ended in time."""
-    host = socket.gethostname()
+    host = machine.name()
     former: set[tuple[int, int]] | None = None
     with trio.move_on_after(LONGEST_S):
         while True:
             with suppress(*NO_ANSWER):
-                async with open_session(arguments) as session:
+                async with machine.open_session(arguments) as session:
                     locks = (await session.catalog.vdis.locks()).values()
                 held = {
                     (lock.vdi, lock.generation)
@@ -76,25 +77,25 @@ async def _await_locks(arguments: Namespace, mount: str) -> bool:
                 # Locks that come later are those of the mount that runs.
                 former = held if former is None else former & held
                 if not former:
-                    async with open_session(arguments) as session:
+                    async with machine.open_session(arguments) as session:
                         await dismiss_lost_mount(session, host, mount)
                     return True
             await trio.sleep(POLL_S)
     return False
 
 
-async def _await_groups(arguments: Namespace, began: float) -> tuple[str, ...]:
+async def _await_groups(machine: Machine, arguments: Namespace, began: float) -> tuple[str, ...]:
     """Wait until all groups serve, or for too long; return why some do not."""
     found = Readiness(lacking=("the cluster does not answer",))
     said_at, sound_since = -math.inf, math.inf
     with trio.move_on_at(began + WHOLE_S):
-        while (found := await _look(arguments)).reasons:
+        while (found := await _look(machine, arguments)).reasons:
             now = trio.current_time()
             is_sound = found.has_sound_pool and not found.resuming
             sound_since = min(sound_since, now) if is_sound else math.inf
             if not found.resuming and now >= min(began + LATE_HOST_S, sound_since + SOUND_POOL_S):
                 break
-            if _has_mount_ended():
+            if _has_mount_ended(machine):
                 break
             if now >= said_at + SAY_EVERY_S:
                 said_at = now
@@ -103,15 +104,15 @@ async def _await_groups(arguments: Namespace, began: float) -> tuple[str, ...]:
     return found.reasons
 
 
-def _has_mount_ended() -> bool:
+def _has_mount_ended(machine: Machine) -> bool:
     """Return whether the unit's mount has crashed. systemd restarts it only after this command."""
     pid = os.environ.get("MAINPID", "")
-    return pid.isdecimal() and not os.path.exists(f"/proc/{pid}")
+    return pid.isdecimal() and not (machine.proc / pid).exists()
 
 
-async def _look(arguments: Namespace) -> Readiness:
+async def _look(machine: Machine, arguments: Namespace) -> Readiness:
     try:
-        async with open_session(arguments) as session:
+        async with machine.open_session(arguments) as session:
             cluster_map = await session.cluster_map()
             if not cluster_map.nodes:
                 return Readiness()  # A new cluster has no disks to wait for.

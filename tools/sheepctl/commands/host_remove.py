@@ -9,7 +9,6 @@ Always holds:
 
 from __future__ import annotations
 
-import socket
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +18,8 @@ from typing import NamedTuple
 
 from sheepctl.commands.cluster_setup import make_token
 from sheepctl.output import say
-from sheepfs.admin.base.client import Client, open_client
+from sheepctl.terminal import Terminal, has_flag, machine_of
+from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.session import Address, Session
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.host_states import Host, is_at
@@ -31,11 +31,12 @@ from sheepfs.core.quoting import excerpt
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
-from sheepfs.net.transport import TCP
 from sheephost.drives.node_work import forget_nodes
+from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import Plan, guarded, has_flag
-from sheephost.plan.steps import Step, missing_programs
+from sheephost.plan.guard import guarded
+from sheephost.plan.plan import Plan
+from sheephost.plan.steps import Step
 from sheephost.system.enrollment import certificates_of, revoke_host
 from sheephost.system.host_etcd import HostEtcd, Ports
 from sheephost.system.known_cluster import with_current_members
@@ -58,15 +59,18 @@ class Remains(NamedTuple):
 
 
 async def host_remove(arguments: Namespace) -> int:
-    if TCP.identity is not None and TCP.identity.me.role not in (Role.NODE, Role.ADMIN):
+    machine = machine_of(arguments)
+    if machine.identity is not None and machine.identity.me.role not in (Role.NODE, Role.ADMIN):
         raise UsageError("this host's certificate does not allow that: use a host that stores data")
-    where = await with_current_members(arguments)
-    async with open_client(where) as client:
-        remains = await _find(client.session, arguments.host)
-        await guarded(arguments, partial(_plan, client, where, arguments))
+    where = await with_current_members(machine, arguments)
+    async with machine.open_client(where) as client:
+        remains = await _find(machine, client.session, arguments.host)
+        await guarded(Terminal(arguments), partial(_plan, machine, client, where, arguments))
         if not arguments.dry_run:
             await forget_nodes(client.session, remains.host.nodes, remains.host.name)
-        can_invite = TCP.identity and await client.session.store.get(client.session.keys.authority)
+        can_invite = machine.identity and await client.session.store.get(
+            client.session.keys.authority
+        )
     if arguments.dry_run:
         return 0
     host, member = remains.host, remains.member
@@ -76,25 +80,25 @@ async def host_remove(arguments: Namespace) -> int:
         planned = {endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)}
         addresses = [*(member.hosts if member else ()), *planned.intersection([host.address])]
         replaces = f" --replaces {addresses[0]}" if addresses else ""
-        token = await make_token(where.etcd, where.cluster, Role.NODE)
+        token = await make_token(machine, where.etcd, where.cluster, Role.NODE)
         print("To replace it, run this line on the new host, with --drive DEVICE (or --witness):")
         print(f"\nsheepctl join {token}{replaces}")
     return 0
 
 
-async def _plan(client: Client, where: Address, arguments: Namespace) -> Plan:
-    remains = await _find(client.session, arguments.host)
-    await _check_dead(client.session, remains)
+async def _plan(machine: Machine, client: Client, where: Address, arguments: Namespace) -> Plan:
+    remains = await _find(machine, client.session, arguments.host)
+    await _check_dead(machine, client.session, remains)
     view = await ClusterView.read(client.session)
     return replace(
         await view.plan_removal(remains.host.nodes, remains.host, drains=False),
-        steps=list(_steps(client, where, remains, has_flag(arguments, "accept_loss"))),
+        steps=list(_steps(machine, client, where, remains, has_flag(arguments, "accept_loss"))),
         warnings=list(_warnings(remains)),
         notes=[f"Node {node} used {view.drives[node].label}." for node in remains.host.nodes],
     )
 
 
-async def _find(session: Session, name: str) -> Remains:
+async def _find(machine: Machine, session: Session, name: str) -> Remains:
     """Find a host by its name or address. Raises UsageError: the cluster has nothing of it."""
     hosts, members = await all_hosts(session), await session.store.members()
     listed = next((host for host in hosts if name and name in (host.name, host.address)), None)
@@ -104,7 +108,7 @@ async def _find(session: Session, name: str) -> Remains:
     namesakes = [each for each in hosts if each.name == host.name]
     host = host._replace(nodes=tuple(node for each in namesakes for node in each.nodes))
     disks = await _held_disks(session, host.name)
-    has_certificate = bool(await certificates_of(session, host.name))
+    has_certificate = bool(await certificates_of(machine, session, host.name))
     if not (listed or disks or has_certificate):
         raise NodeNotFoundError(
             f"there is no host {excerpt(name)}, or it is removed already: see `sheepctl host list`"
@@ -125,10 +129,10 @@ async def _held_disks(session: Session, host: str) -> dict[int, str]:
     return disks
 
 
-async def _check_dead(session: Session, remains: Remains) -> None:
+async def _check_dead(machine: Machine, session: Session, remains: Remains) -> None:
     """Raise SheepError unless the host is dead."""
     host, found = remains.host, await session.cluster_map()
-    if host.name == socket.gethostname():
+    if host.name == machine.name():
         raise UsageError(f"{host.name} is this host: `sheepctl leave` takes it out of the cluster")
     signs = [f"node {n} is up" for n in host.nodes if found.nodes[n].state is not NodeState.DOWN]
     if remains.member and remains.member.answers:
@@ -159,21 +163,27 @@ def _warnings(remains: Remains) -> Iterator[str]:
         yield f"It loses its hold on {', '.join(sorted(remains.disks.values()))}."
 
 
-def _steps(client: Client, where: Address, remains: Remains, accept_loss: bool) -> Iterator[Step]:
+def _steps(
+    machine: Machine, client: Client, where: Address, remains: Remains, accept_loss: bool
+) -> Iterator[Step]:
     session, host, member = client.session, remains.host, remains.member
     if remains.disks:
         yield Step("unlock its disks", partial(_unlock, client, host.name))
     if remains.has_certificate:
-        yield Step("revoke its certificate", partial(revoke_host, session, host.name))
+        yield Step("revoke its certificate", partial(revoke_host, machine, session, host.name))
     for node in host.nodes:
         yield Step(f"remove node {node}", partial(remove, session, node, accept_loss=accept_loss))
     if member is None:
         return
     (first, *_) = parse_endpoints(where.etcd)
-    if TCP.identity is None or not where.etcd.startswith("https:") or missing_programs("etcdctl"):
+    if (
+        machine.identity is None
+        or not where.etcd.startswith("https:")
+        or machine.missing_programs("etcdctl")
+    ):
         say(f"remove {member.name} from etcd yourself, with `etcdctl member remove`")
         return
-    etcd = HostEtcd("", TCP.identity.directory, Ports(first.port))
+    etcd = HostEtcd(machine, "", machine.identity.directory, Ports(first.port))
     forget = partial(etcd.remove_dead, remains.survivors, member.hosts)
     yield Step("remove its member of etcd", forget)
 

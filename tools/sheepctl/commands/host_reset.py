@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -23,120 +22,135 @@ from pathlib import Path
 import trio
 
 from sheepctl.output import say
-from sheepfs.admin.base.session import Address, Session, open_session
+from sheepctl.terminal import Terminal, has_flag, machine_of
+from sheepfs.admin.base.session import Address, Session
 from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.net.transport import TCP
 from sheepfs.runtime.host_settings import read_file
-from sheepfs.runtime.service import DEFAULT_CLUSTER, DEFAULT_ETCD, SETTINGS_FILE
+from sheepfs.runtime.service import DEFAULT_CLUSTER, DEFAULT_ETCD
 from sheephost.devices import node_files
 from sheephost.devices.devices import erasure_on
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import erase, node_on, plan_erasure
+from sheephost.machine.locks import exclusively
+from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import METADATA, ClusterView
-from sheephost.plan.guard import Erasure, Plan, guarded, has_flag
+from sheephost.plan.guard import guarded
+from sheephost.plan.plan import Erasure, Plan
 from sheephost.plan.proof import Proof
-from sheephost.plan.steps import Step, exclusively, run
-from sheephost.system import departure, host_plan
+from sheephost.plan.steps import Step
+from sheephost.system import departure, host_etcd, host_plan
 from sheephost.system.enrollment import is_init_begun
-from sheephost.system.host_etcd import HostEtcd
 from sheephost.system.known_cluster import removed_nodes, with_current_members
 
-STATE = (Path("/var/lib/sheepfs-alerts"), Path("/var/lib/sheepfs-metadata"))
-"""The services' own directories: cached receivers of alerts, and exports of the metadata."""
 ASK_CLUSTER_S = 30.0
 
 
 async def host_reset(arguments: Namespace) -> int:
-    if os.geteuid() != 0:
+    machine = machine_of(arguments)
+    if not machine.is_root():
         raise UsageError("this changes the host: run it as root")
-    with exclusively():
-        await guarded(arguments, partial(_plan, has_flag(arguments, "accept_loss")))
+    with exclusively(machine.setup_lock):
+        await guarded(
+            Terminal(arguments), partial(_plan, machine, has_flag(arguments, "accept_loss"))
+        )
     if not arguments.dry_run:
         print("This host is reset. It can create or join a cluster, or you can uninstall sheepfs.")
     return 0
 
 
-async def _plan(accept_loss: bool) -> Plan:
-    if programs := departure.programs_with_disks():
+async def _plan(machine: Machine, accept_loss: bool) -> Plan:
+    if programs := departure.programs_with_disks(machine):
         return Plan(refusals=[f"programs have disks open here: {programs}. Stop them first"])
-    places = host_disks.all_places()
-    absent = [p for p in places if p in host_plan.listed_places(p) and not host_plan.is_mounted(p)]
+    places = host_disks.all_places(machine)
+    absent = [
+        p
+        for p in places
+        if p in host_plan.listed_places(machine, p) and not host_plan.is_mounted(machine, p)
+    ]
     stores = [place for place in places if place not in absent and host_plan.has_node(place)]
-    plan = await _plan_for_cluster(stores)
+    plan = await _plan_for_cluster(machine, stores)
     # With neither nodes nor etcd, as after a purge, nothing shows that the exports are spare.
-    exports = _exports() if accept_loss or stores or HostEtcd.is_ours() else []
-    steps = list(_steps(places, stores, exports))
-    files = [plan_erasure(place) for place in stores]
+    exports = _exports(machine) if accept_loss or stores or host_etcd.is_ours(machine) else []
+    steps = list(_steps(machine, places, stores, exports))
+    files = [plan_erasure(machine, place) for place in stores]
     nodes = [erasure.node for each in files for erasure in each.erases if erasure.node]
-    proof = Proof(_open_cluster, nodes, "reset") if nodes and not plan.last_copies else None
+    proof = (
+        Proof(partial(_open_cluster, machine), nodes, "reset")
+        if nodes and not plan.last_copies
+        else None
+    )
     if plan.survival and stores and not accept_loss:
-        stop = partial(_stop_unless_needed, stores, proof)
+        stop = partial(_stop_unless_needed, machine, stores, proof)
         steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
     if proof:
         steps.insert(0, proof.step)
     notes = [note for each in files for note in each.notes]
     notes += [f"{place} is not erased: its drive is not mounted." for place in absent]
-    notes += [f"{path} is kept: other hosts may share it." for path in STATE if _is_shared(path)]
-    if _exports() and not exports:
+    shared = filter(partial(_is_shared, machine), (machine.alerts_dir, machine.exports_dir))
+    notes += [f"{path} is kept: other hosts may share it." for path in shared]
+    if _exports(machine) and not exports:
         notes.append("The exports of the metadata are kept, unless you add --accept-loss.")
-    summary = f"{socket.gethostname()} will lose its certificate and its setup."
+    summary = f"{machine.name()} will lose its certificate and its setup."
     return replace(
         plan,
         steps=steps,
-        erases=[*(erasure for each in files for erasure in each.erases), *_other_erasures(exports)],
+        erases=[
+            *(erasure for each in files for erasure in each.erases),
+            *_other_erasures(machine, exports),
+        ],
         warnings=[summary, *plan.warnings],
         notes=notes,
     )
 
 
-def _own_etcd() -> str:
+def _own_etcd(machine: Machine) -> str:
     """Return where this host's cluster is; empty if it has none."""
     # Without the setting, this host's storage daemons use the default address.
-    default = DEFAULT_ETCD if host_disks.has_drives() else ""
-    return read_file(SETTINGS_FILE).values.get("SHEEPFS_ETCD") or default
+    default = DEFAULT_ETCD if host_disks.has_drives(machine) else ""
+    return read_file(machine.settings_file).values.get("SHEEPFS_ETCD") or default
 
 
 @asynccontextmanager
-async def _open_cluster() -> AsyncIterator[Session]:
+async def _open_cluster(machine: Machine) -> AsyncIterator[Session]:
     """Connect to the cluster in this host's settings. Raises SheepError."""
-    settings = read_file(SETTINGS_FILE).values
+    settings = read_file(machine.settings_file).values
     if identity := settings.get("SHEEPFS_IDENTITY"):
-        TCP.use_identity(Path(identity))
-    where = Address(_own_etcd(), settings.get("SHEEPFS_CLUSTER") or DEFAULT_CLUSTER)
-    async with open_session(await with_current_members(where)) as session:
+        machine.use_identity(Path(identity))
+    where = Address(_own_etcd(machine), settings.get("SHEEPFS_CLUSTER") or DEFAULT_CLUSTER)
+    async with machine.open_session(await with_current_members(machine, where)) as session:
         yield session
 
 
-async def _plan_for_cluster(stores: list[Path]) -> Plan:
+async def _plan_for_cluster(machine: Machine, stores: list[Path]) -> Plan:
     """Return what the cluster in this host's settings loses with these data directories."""
-    if not _own_etcd():
-        return _plan_alone([place for place in stores if not _is_released(place)])
+    if not _own_etcd(machine):
+        return _plan_alone(machine, [place for place in stores if not _is_released(place)])
     answer = None
     with suppress(SheepError), trio.move_on_after(ASK_CLUSTER_S):
-        async with _open_cluster() as session:
+        async with _open_cluster(machine) as session:
             view = await ClusterView.read(session)
-            answer = await _plan_with(view, stores), view.hosts
-    plan, hosts = answer or (_plan_alone(stores), None)
-    warning = _membership_warning(hosts)
+            answer = await _plan_with(machine, view, stores), view.hosts
+    plan, hosts = answer or (_plan_alone(machine, stores), None)
+    warning = _membership_warning(machine, hosts)
     return replace(plan, warnings=[warning] if warning else [])
 
 
-def _plan_alone(stores: list[Path]) -> Plan:
+def _plan_alone(machine: Machine, stores: list[Path]) -> Plan:
     """Return what may be lost, for want of a cluster that could say otherwise."""
     last_copies = [f"the data in {place.resolve()}" for place in stores]
-    if HostEtcd.is_ours() and (stores or not is_init_begun()):
+    if host_etcd.is_ours(machine) and (stores or not is_init_begun(machine)):
         last_copies.append(METADATA)
     return Plan(last_copies=last_copies)
 
 
-async def _plan_with(view: ClusterView, stores: list[Path]) -> Plan:
-    own, removed = _own(view.hosts), await removed_nodes(view.session)
+async def _plan_with(machine: Machine, view: ClusterView, stores: list[Path]) -> Plan:
+    own, removed = _own(machine, view.hosts), await removed_nodes(view.session)
     nodes, unknown = {node for host in own for node in host.nodes}, []
     # The drives are asked too, because this host may have another name and address by now.
     for place in stores:
         try:
-            node = node_on(place, view.session.config.cluster)
+            node = node_on(machine, place, view.session.config.cluster)
             is_known = node is None or node in removed or node in view.map.nodes
         except UsageError:
             node, is_known = None, False
@@ -144,7 +158,7 @@ async def _plan_with(view: ClusterView, stores: list[Path]) -> Plan:
             nodes.add(node)
         elif not (is_known or _is_released(place)):
             unknown.append(f"the data in {place.resolve()}, which the cluster does not recognize")
-    plan = await view.plan_loss(nodes, own if HostEtcd.is_ours() else ())
+    plan = await view.plan_loss(nodes, own if host_etcd.is_ours(machine) else ())
     survival = plan.survival if len(own) < len(view.hosts) else None
     return Plan(last_copies=[*plan.last_copies, *unknown], survival=survival)
 
@@ -153,21 +167,21 @@ def _is_released(place: Path) -> bool:
     return os.path.exists(place / node_files.RELEASED)
 
 
-def _own(hosts: Sequence[Host]) -> list[Host]:
+def _own(machine: Machine, hosts: Sequence[Host]) -> list[Host]:
     """Return the entries that stand for this host."""
     return [
         host
         for host in hosts
-        if host.name == socket.gethostname()
-        or (host.address and host_plan.own_address([host.address]))
+        if host.name == machine.name()
+        or (host.address and host_plan.own_address(machine, [host.address]))
     ]
 
 
-def _membership_warning(hosts: Sequence[Host] | None) -> str:
+def _membership_warning(machine: Machine, hosts: Sequence[Host] | None) -> str:
     """Say what the cluster loses. Raises TerminalError: VMs run in it, and it uses this host."""
     if hosts is None:
         return "This host cannot reach its cluster, so it may have the only copy of some data."
-    own = _own(hosts)
+    own = _own(machine, hosts)
     if not any(host.nodes or host.keeps_metadata for host in own):
         return ""
     others = [host for host in hosts if host not in own]
@@ -184,39 +198,39 @@ def _membership_warning(hosts: Sequence[Host] | None) -> str:
     )
 
 
-def _other_erasures(exported: list[Path]) -> Iterator[Erasure]:
-    if HostEtcd.is_ours():
-        yield departure.etcd_erasure()
-    alerts, exports = STATE
-    if alerts.exists() and not _is_shared(alerts):
-        yield node_files.erasure_of(alerts, "its copy of the alert receivers")
+def _other_erasures(machine: Machine, exported: list[Path]) -> Iterator[Erasure]:
+    if host_etcd.is_ours(machine):
+        yield departure.etcd_erasure(machine)
+    alerts, exports = machine.alerts_dir, machine.exports_dir
+    if alerts.exists() and not _is_shared(machine, alerts):
+        yield node_files.erasure_of(machine, alerts, "its copy of the alert receivers")
     if exported:
         yield erasure_on(
-            exports, "its hourly exports of the metadata", node_files.size_of(exported)
+            machine, exports, "its hourly exports of the metadata", node_files.size_of(exported)
         )
 
 
-def _is_shared(directory: Path) -> bool:
-    return host_plan.is_mounted(directory) or directory.is_symlink()
+def _is_shared(machine: Machine, directory: Path) -> bool:
+    return host_plan.is_mounted(machine, directory) or directory.is_symlink()
 
 
-def _exports() -> list[Path]:
+def _exports(machine: Machine) -> list[Path]:
     """Return the files that the hourly export wrote, in a directory for each cluster's id."""
-    _, exports = STATE
-    if _is_shared(exports):
+    exports = machine.exports_dir
+    if _is_shared(machine, exports):
         return []
-    clusters = (path for path in exports.glob("[0-9a-f]" * 32) if not _is_shared(path))
+    clusters = (path for path in exports.glob("[0-9a-f]" * 32) if not _is_shared(machine, path))
     files = (file for cluster in clusters for file in cluster.glob("*"))
     return [file for file in files if re.fullmatch(node_files.EXPORT, file.name)]
 
 
-async def _stop_unless_needed(stores: list[Path], proof: Proof | None) -> None:
+async def _stop_unless_needed(machine: Machine, stores: list[Path], proof: Proof | None) -> None:
     """Hosts that are reset at once would each count on the others. So stop first, and then look."""
-    units = [host_plan.unit_of(place) for place in stores if host_plan.is_running(place)]
+    units = [host_plan.unit_of(place) for place in stores if host_plan.is_running(machine, place)]
     try:
         for unit in units:
-            run("systemctl", "stop", unit)
-        if lost := (await _plan_for_cluster(stores)).last_copies:
+            machine.run("systemctl", "stop", unit)
+        if lost := (await _plan_for_cluster(machine, stores)).last_copies:
             raise TerminalError(
                 f"nothing was erased: by now this host may have the only copy of {lost[0]}"
             )
@@ -224,37 +238,45 @@ async def _stop_unless_needed(stores: list[Path], proof: Proof | None) -> None:
             await proof()
     except BaseException:
         for unit in units:
-            run("systemctl", "start", "--no-block", unit)
+            machine.run("systemctl", "start", "--no-block", unit)
         raise
 
 
-def _steps(places: list[Path], stores: list[Path], exported: list[Path]) -> Iterator[Step]:
-    yield departure.end_mounts()
-    yield departure.end_services()
-    yield Step("etcd on this host ends", HostEtcd.end, lambda: not HostEtcd.is_ours())
+def _steps(
+    machine: Machine, places: list[Path], stores: list[Path], exported: list[Path]
+) -> Iterator[Step]:
+    yield departure.end_mounts(machine)
+    yield departure.end_services(machine)
+    yield Step(
+        "etcd on this host ends",
+        partial(host_etcd.end, machine),
+        lambda: not host_etcd.is_ours(machine),
+    )
     for place in places:
         if place in stores:
-            yield Step(f"erase the node's files in {place.resolve()}", partial(_erase, place))
-        yield host_disks.release_place(place)
-    yield Step("delete the files of its services", partial(_forget_services, exported))
-    yield departure.forget_cluster()
+            yield Step(
+                f"erase the node's files in {place.resolve()}", partial(_erase, machine, place)
+            )
+        yield host_disks.release_place(machine, place)
+    yield Step("delete the files of its services", partial(_forget_services, machine, exported))
+    yield departure.forget_cluster(machine)
 
 
-def _erase(place: Path) -> None:
+def _erase(machine: Machine, place: Path) -> None:
     """Erase a data directory. A drive that has failed does not stop the reset."""
     try:
-        erase(place)
+        erase(machine, place)
     except TerminalError as error:
         say(f"{place} is not erased: {error}")
 
 
-def _forget_services(exported: list[Path]) -> None:
-    alerts, exports = STATE
-    if alerts.exists() and not _is_shared(alerts):
+def _forget_services(machine: Machine, exported: list[Path]) -> None:
+    alerts, exports = machine.alerts_dir, machine.exports_dir
+    if alerts.exists() and not _is_shared(machine, alerts):
         shutil.rmtree(alerts)
     node_files.delete([*exported, *{file.parent for file in exported}])
     with suppress(OSError):  # It is gone, is shared, or has other files.
         exports.rmdir()
-    for file in host_disks.settings_files():
+    for file in host_disks.settings_files(machine):
         file.unlink()
-    run("systemctl", "reset-failed", "sheepfs-*", "etcd.*")
+    machine.run("systemctl", "reset-failed", "sheepfs-*", "etcd.*")

@@ -9,34 +9,31 @@ Always holds:
 
 from __future__ import annotations
 
-import os
-import socket
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
 from fnmatch import fnmatch
 from functools import partial
 from hashlib import sha256
-from pathlib import Path
 
 import trio
 
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.host_settings import fatal_mistakes
 from sheepctl.output import answer, say
+from sheepctl.terminal import machine_of
 from sheepfs import __version__
 from sheepfs.admin.base.finding import some
-from sheepfs.admin.base.session import Session, open_session
+from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.metadata.transactions import patiently
 from sheepfs.metadata.work_records import RESTART
-from sheepfs.net.transport import TCP
 from sheepfs.runtime.units import format_duration
-from sheephost.plan.steps import lock_file, try_to_lock
-from sheephost.plan.unfinished import Work, work_record
+from sheephost.machine.locks import lock_file, try_to_lock
+from sheephost.machine.machine import Machine
+from sheephost.plan.unfinished import Work, record_on
 from sheephost.system import running_programs, trial_start
 from sheephost.system.etcd_restart import EtcdRestart
 from sheephost.system.known_cluster import with_current_members
@@ -44,9 +41,6 @@ from sheephost.system.restart_check import check_restart
 from sheephost.system.restart_turn import Turn
 from sheephost.system.running_programs import ETCD, MOUNTS, NODES, STAGES, Program
 
-LOCK = Path("/run/sheepctl-restart.lock")
-"""Not the lock of the setup commands: this command may be waiting for a `drive replace`."""
-MACHINE_ID = Path("/etc/machine-id")
 POLL_S = 2.0
 STEADY_S = 5.0
 """How long all must stay well after a restart. Health may take this long to notice (I20)."""
@@ -61,45 +55,48 @@ Obstacle = Callable[[], Awaitable[str]]
 
 
 async def host_restart(arguments: Namespace) -> int:
-    if os.geteuid() != 0:
+    machine = machine_of(arguments)
+    if not machine.is_root():
         raise UsageError("run this as root, on the host whose programs are to restart")
     if arguments.dry_run:
-        units = _all_due(arguments.all)
+        units = _all_due(machine, arguments.all)
         lines = [f"would restart {unit}" for unit in units] or ["No program here is outdated."]
         return answer(arguments, {"version": __version__, "units": units}, *lines)
     if mistakes := fatal_mistakes():
         raise UsageError(f"nothing was restarted, because a setting is wrong: {mistakes[0]}")
-    with lock_file(LOCK) as lock:
+    with lock_file(machine.restart_lock) as lock:
         await _wait("another restart to end", partial(_other_restart, lock), arguments.timeout)
-        if _role() is Role.MONITOR:
-            units, lines = await _restart_without_turn(arguments), list[str]()
+        if _role(machine) is Role.MONITOR:
+            units, lines = await _restart_without_turn(machine, arguments), list[str]()
         else:
-            units, lines = await _restart_in_turn(arguments)
+            units, lines = await _restart_in_turn(machine, arguments)
     done = f"Restarted {', '.join(units)}." if units else "No program here is outdated."
     content = {"version": __version__, "units": units, "notes": lines}
     return answer(arguments, content, done, *lines)
 
 
-async def _restart_without_turn(arguments: Namespace) -> list[str]:
+async def _restart_without_turn(machine: Machine, arguments: Namespace) -> list[str]:
     """For a monitor, which may not write in etcd, and runs nothing that a VM depends on."""
-    await _wait("the installation to end", _installation, arguments.timeout)
-    if units := _due(STAGES[-1], arguments.all):
-        await running_programs.restart(units)
-        await _wait("the services", partial(_look_twice, units), arguments.timeout)
-    await _check_host(arguments.timeout)
+    await _wait("the installation to end", partial(_installation, machine), arguments.timeout)
+    if units := _due(machine, STAGES[-1], arguments.all):
+        await running_programs.restart(machine, units)
+        await _wait("the services", partial(_look_twice, machine, units), arguments.timeout)
+    await _check_host(machine, arguments.timeout)
     return units
 
 
-async def _check_host(timeout_s: float) -> None:
+async def _check_host(machine: Machine, timeout_s: float) -> None:
     """Raise TerminalError unless all enabled services run, and none is outdated."""
-    await _wait("all enabled services", _absent_service, min(timeout_s, STARTING_S))
-    if again := _all_due(everything=False):
+    await _wait(
+        "all enabled services", partial(_absent_service, machine), min(timeout_s, STARTING_S)
+    )
+    if again := _all_due(machine, everything=False):
         raise TerminalError(f"an update has outdated {some(again)} meanwhile: run this again")
 
 
-async def _absent_service() -> str:
-    units = [unit for stage in STAGES for unit in running_programs.enabled(stage)]
-    pids = dict(running_programs.programs(units))
+async def _absent_service(machine: Machine) -> str:
+    units = [unit for stage in STAGES for unit in running_programs.enabled(machine, stage)]
+    pids = dict(running_programs.programs(machine, units))
     if absent := [unit for unit in units if not pids.get(unit)]:
         return (
             f"{absent[0]} is enabled, but does not run (see journalctl -u '{absent[0]}')."
@@ -108,16 +105,16 @@ async def _absent_service() -> str:
     return ""
 
 
-async def _restart_in_turn(arguments: Namespace) -> tuple[list[str], list[str]]:
+async def _restart_in_turn(machine: Machine, arguments: Namespace) -> tuple[list[str], list[str]]:
     """Return the restarted units, and lines about the upgrade of the whole cluster."""
     async with AsyncExitStack() as stack:
 
         async def connect() -> Session:
-            where = await with_current_members(arguments)
-            return await stack.enter_async_context(open_session(where))
+            where = await with_current_members(machine, arguments)
+            return await stack.enter_async_context(machine.open_session(where))
 
         session = await patiently(connect)  # Another host may be restarting its etcd.
-        restart = HostRestart(session, socket.gethostname(), arguments.timeout, arguments.all)
+        restart = HostRestart(machine, session, machine.name(), arguments.timeout, arguments.all)
         lines = await restart.run()
     return restart.restarted, lines
 
@@ -130,12 +127,15 @@ class HostRestart:
         everything: also restart the programs that are not outdated.
     """
 
-    def __init__(self, session: Session, host: str, timeout_s: float, everything: bool) -> None:
+    def __init__(
+        self, machine: Machine, session: Session, host: str, timeout_s: float, everything: bool
+    ) -> None:
+        self._machine = machine
         self._session = session
         self._timeout_s = timeout_s
         self._everything = everything
-        self._work = Work(session, replace(work_record(RESTART), host=host))
-        self._turn = Turn(session, host, _machine())
+        self._work = Work(session, record_on(host, RESTART))
+        self._turn = Turn(session, host, _machine_id(machine))
         self._patience = trio.CancelScope()
         self._last_holder = ("", "")
         self._stall = ""
@@ -151,7 +151,7 @@ class HostRestart:
                 if not (self.restarted or self._work.is_resumed):
                     await _last_word(self._work.end)  # The operator has changed their mind.
                 raise
-            await _check_host(self._timeout_s)
+            await _check_host(self._machine, self._timeout_s)
         return lines
 
     async def _run_in_turn(self) -> list[str]:
@@ -176,21 +176,23 @@ class HostRestart:
             await self._turn.end()
 
     async def _restart_all(self) -> None:
-        await self._wait("the installation to end", _installation)
+        await self._wait("the installation to end", partial(_installation, self._machine))
         earlier = await patiently(self._turn.holder)
         if earlier and self._turn.is_mine(earlier):
             await self._resume(earlier.units.split())
         for stage in STAGES:
-            if not _due(stage, self._everything):
+            if not _due(self._machine, stage, self._everything):
                 continue
             await self._wait("this host's turn", self._take_turn)
             if await self._try_starts(stage):
                 # The trials take time, in which a node may have failed.
                 await self._wait("this host's turn", self._take_turn)
             if not self.restarted:
-                await patiently(partial(cluster_upgrade.begin, self._session, _may_administer()))
+                await patiently(
+                    partial(cluster_upgrade.begin, self._session, _may_administer(self._machine))
+                )
             # Listed anew, because the wait may have been long.
-            if units := _due(stage, self._everything):
+            if units := _due(self._machine, stage, self._everything):
                 await self._restart(units)
                 await self._wait_recovered(units)
 
@@ -200,20 +202,20 @@ class HostRestart:
         Before the first restart, all are tried, so that a broken update changes nothing.
         """
         patterns = [each for each in (NODES, MOUNTS) if each in stage or not self.restarted]
-        units = _due(patterns, self._everything)
+        units = _due(self._machine, patterns, self._everything)
         for unit in units:
-            await trial_start.try_unit(unit)
+            await trial_start.try_unit(self._machine, unit)
         return bool(units)
 
     async def _resume(self, begun: Sequence[str]) -> None:
         """Bring up the units that an earlier run has restarted."""
         await patiently(self._turn.take)
         # An operator may have stopped or removed a service since then.
-        found = running_programs.programs(begun)
+        found = running_programs.programs(self._machine, begun)
         if failed := [each.unit for each in found if not each.pid]:
             # They serve nothing. One that hangs in its start may still run the broken version.
             await self._restart(failed)
-        wanted = {*(each.unit for each in found), *running_programs.enabled(begun)}
+        wanted = {*(each.unit for each in found), *running_programs.enabled(self._machine, begun)}
         await self._wait_recovered(sorted(wanted))
 
     async def _take_turn(self) -> str:
@@ -240,9 +242,11 @@ class HostRestart:
         return await self._obstacle()
 
     async def _obstacle(self) -> str:
-        check = await check_restart(self._session)
+        check = await check_restart(self._machine, self._session)
         self._stall = check.stall
-        return next(iter([*check.troubles, *check.objections]), "") or await _installation()
+        return next(iter([*check.troubles, *check.objections]), "") or await _installation(
+            self._machine
+        )
 
     async def _restart(self, units: list[str]) -> None:
         if not await patiently(partial(self._turn.take, units)):
@@ -252,19 +256,21 @@ class HostRestart:
             say(f"until they are back, {self._stall}")
         self.restarted += units
         with trio.move_on_after(self._timeout_s):
-            if units == [ETCD] and TCP.identity is not None:
+            if units == [ETCD] and self._machine.identity is not None:
                 # A rotation of the authority restarts etcd too, under the lock that this takes.
-                await EtcdRestart(self._session, TCP.identity.me).do()
+                await EtcdRestart(self._machine, self._session, self._machine.identity.me).do()
             else:
-                await running_programs.restart(units)
+                await running_programs.restart(self._machine, units)
             return
         raise TerminalError(f"waited {format_duration(self._timeout_s)} for {some(units)} to start")
 
     async def _wait_recovered(self, units: Sequence[str]) -> None:
         async def trouble() -> str:
-            return next(iter((await check_restart(self._session)).troubles), "")
+            return next(iter((await check_restart(self._machine, self._session)).troubles), "")
 
-        await self._wait("the cluster to recover", partial(_look_twice, units, trouble))
+        await self._wait(
+            "the cluster to recover", partial(_look_twice, self._machine, units, trouble)
+        )
 
     async def _wait(self, what: str, obstacle: Obstacle) -> None:
         self._patience = trio.CancelScope()
@@ -274,7 +280,9 @@ class HostRestart:
         reports = await self._session.reports(await self._session.cluster_map())
         if left := [str(n) for n in sorted(reports) if reports[n].version != __version__]:
             return [f"These nodes do not run version {__version__}: {some(left)}."]
-        sealing = await cluster_upgrade.finish(self._session) if _may_administer() else []
+        sealing = (
+            await cluster_upgrade.finish(self._session) if _may_administer(self._machine) else []
+        )
         return [f"All storage daemons have version {__version__}.", *sealing]
 
 
@@ -309,32 +317,36 @@ async def _wait(
     raise TerminalError(f"waited {format_duration(timeout_s)} for {what}: {reason}")
 
 
-async def _look_twice(units: Sequence[str], other_trouble: Obstacle | None = None) -> str:
+async def _look_twice(
+    machine: Machine, units: Sequence[str], other_trouble: Obstacle | None = None
+) -> str:
     """Return what is wrong now or STEADY_S later. A unit that has ended is wrong, too."""
     first: dict[str, int] = {}
     for pause_s in (0, STEADY_S):
         await trio.sleep(pause_s)
-        pids = dict(running_programs.programs(units))
+        pids = dict(running_programs.programs(machine, units))
         for unit in units:
             if not (pid := pids.get(unit)):
                 return f"{unit} does not run (see journalctl -u '{unit}')"
             if pid != first.setdefault(unit, pid):
                 return f"{unit} does not stay up (see journalctl -u '{unit}')"
-            if worker := running_programs.lagging_worker(Program(unit, pid)):
+            if worker := running_programs.lagging_worker(machine, Program(unit, pid)):
                 return f"the worker {worker} is not replaced (see journalctl -u '{unit}')"
         if other_trouble and (found := await other_trouble()):
             return found
     return ""
 
 
-def _due(stage: Sequence[str], everything: bool) -> list[str]:
+def _due(machine: Machine, stage: Sequence[str], everything: bool) -> list[str]:
     """Return the units of a stage that are to restart. What does not run is left alone."""
-    running = [each for each in running_programs.programs(stage) if each.pid]
-    return [each.unit for each in running if everything or running_programs.is_outdated(each)]
+    running = [each for each in running_programs.programs(machine, stage) if each.pid]
+    return [
+        each.unit for each in running if everything or running_programs.is_outdated(machine, each)
+    ]
 
 
-def _all_due(everything: bool) -> list[str]:
-    return [unit for stage in STAGES for unit in _due(stage, everything)]
+def _all_due(machine: Machine, everything: bool) -> list[str]:
+    return [unit for stage in STAGES for unit in _due(machine, stage, everything)]
 
 
 async def _other_restart(lock: int) -> str:
@@ -344,24 +356,24 @@ async def _other_restart(lock: int) -> str:
     return "`sheepctl host restart` or sheepfs-restart.service is running here"
 
 
-async def _installation() -> str:
-    return "apt or dpkg is running here" if running_programs.is_installing() else ""
+async def _installation(machine: Machine) -> str:
+    return "apt or dpkg is running here" if running_programs.is_installing(machine) else ""
 
 
-def _machine() -> str:
+def _machine_id(machine: Machine) -> str:
     """Return an id that survives a reboot. A certificate's differs even between cloned systems."""
-    if TCP.identity is not None:
-        return TCP.identity.me.id
+    if machine.identity is not None:
+        return machine.identity.me.id
     try:
         # Source: machine-id(5), which asks that the id itself stay on its host.
-        return sha256(b"sheepfs" + MACHINE_ID.read_bytes()).hexdigest()[:16]
+        return sha256(b"sheepfs" + machine.machine_id.read_bytes()).hexdigest()[:16]
     except OSError:
         return ""
 
 
-def _role() -> Role | None:
-    return None if TCP.identity is None else TCP.identity.me.role
+def _role(machine: Machine) -> Role | None:
+    return None if machine.identity is None else machine.identity.me.role
 
 
-def _may_administer() -> bool:
-    return _role() is not Role.MOUNT
+def _may_administer(machine: Machine) -> bool:
+    return _role(machine) is not Role.MOUNT

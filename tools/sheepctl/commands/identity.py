@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
+from sheepctl.terminal import machine_of
 from sheepfs.admin.base.session import Session, open_session
 from sheepfs.admin.base.settings import ENCRYPTION, EXPORTS
 from sheepfs.admin.base.text import moment
@@ -23,12 +24,12 @@ from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.net.transport import TCP
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
+from sheephost.machine.machine import Machine
 from sheephost.plan.unfinished import recorded
 from sheephost.restore.metadata_copies import copy_to_drives, drives_in_use
 from sheephost.restore.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
 from sheephost.restore.stored_authority import stored_authority
 from sheephost.system.enrollment import is_renewal_due, read_key, refuse_expired, renew
-from sheephost.system.host_etcd import DATA
 
 MOST_DAYS = 3650
 STOPGAP_DAYS = DAYS // 4
@@ -106,20 +107,21 @@ async def identity_issue(arguments: Namespace) -> int:
 
 
 async def identity_renew(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     directory = _directory(arguments)
     if arguments.authority:
         is_renewed = arguments.force or is_renewal_due(directory) or is_early(directory)
         if is_renewed:
             _sign(directory, Authority.load(Path(arguments.authority)), DAYS)
-    elif stored := _stored(arguments, directory):
+    elif stored := _stored(machine, arguments, directory):
         _sign(directory, stored, STOPGAP_DAYS)
         is_renewed = True
     else:
-        refuse_expired(directory)
+        refuse_expired(machine, directory)
         # The cluster issues the certificate for the id that the caller authenticates with.
         TCP.use_identity(directory)
         async with open_session(arguments) as session:
-            is_renewed = await renew(session, directory, now=arguments.force)
+            is_renewed = await renew(machine, session, directory, now=arguments.force)
             if is_renewed and session.catalog.secrets.may_hold_key:
                 await session.catalog.secrets.key()  # Pins the key that a rotation has made.
     until = describe(directory).until
@@ -131,13 +133,13 @@ async def identity_renew(arguments: Namespace) -> int:
     )
 
 
-def _stored(arguments: Namespace, directory: Path) -> Authority | None:
+def _stored(machine: Machine, arguments: Namespace, directory: Path) -> Authority | None:
     """Return the authority in this host's etcd, if it is to renew an invalid certificate."""
     me = describe(directory)
     # The cluster forgets other identities once they have expired.
     if me.role is not Role.NODE or not (me.is_over or is_early(directory)):
         return None
-    return stored_authority(Path(arguments.etcd_data or DATA), directory)
+    return stored_authority(Path(arguments.etcd_data or machine.etcd_data), directory)
 
 
 def _sign(directory: Path, authority: Authority, days: int) -> None:
@@ -149,18 +151,19 @@ def _sign(directory: Path, authority: Authority, days: int) -> None:
 
 
 async def identity_rotate(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     async with open_session(arguments) as session:
         me = TCP.identity.me if TCP.identity else None
         rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
         if arguments.begin:
             await _refuse_unknown(session)
-            await _begin(session, rotation, arguments.cluster)
+            await _begin(machine, session, rotation, arguments.cluster)
             for line in await drop_history(session):
                 say(line)
             # The other hosts' followers renew their drives' copies, but write to no target.
-            if (await EXPORTS.get(session)).since and drives_in_use():
-                await copy_to_drives(arguments, to_targets=True)
-            await try_to_seal(session)
+            if (await EXPORTS.get(session)).since and drives_in_use(machine):
+                await copy_to_drives(machine, arguments, to_targets=True)
+            await try_to_seal(machine, session)
         while await rotation.go_on():
             pass
         behind = await rotation.behind()
@@ -185,11 +188,13 @@ async def identity_rotate(arguments: Namespace) -> int:
     return 0
 
 
-async def _begin(session: Session, rotation: AuthorityRotation, cluster: str) -> None:
+async def _begin(
+    machine: Machine, session: Session, rotation: AuthorityRotation, cluster: str
+) -> None:
     """Replace the key, and begin the rotation. Only from then on does health show a rotation."""
     secrets = session.catalog.secrets
     key_id = await secrets.key_id()
-    async with recorded(session, "identity rotate", ["--begin"], "the authority") as work:
+    async with recorded(machine, session, "identity rotate", ["--begin"], "the authority") as work:
         try:
             await _replace_key(session)
         except SheepError:

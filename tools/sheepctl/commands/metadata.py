@@ -19,6 +19,7 @@ from pathlib import Path
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm, say
 from sheepctl.progress_bar import progress
+from sheepctl.terminal import Terminal, has_flag, machine_of
 from sheepfs.admin.base.client import Client, open_client
 from sheepfs.admin.base.session import Session, open_session, open_store
 from sheepfs.admin.base.text import moment, printable
@@ -43,7 +44,9 @@ from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
 from sheepfs.runtime.units import format_size
 from sheephost.drives import host_disks
-from sheephost.plan.guard import Plan, execute, get_consent, has_flag
+from sheephost.machine.machine import Machine
+from sheephost.plan.guard import execute, get_consent
+from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore.adoption_report import at_stake
 from sheephost.restore.host_sources import HostSources, describe_unheard
@@ -103,6 +106,7 @@ async def metadata_export(arguments: Namespace) -> int:
 
 
 async def metadata_backup(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     if arguments.off and arguments.directory:
         raise UsageError("--off exports nothing: leave DIR out")
     async with open_client(arguments) as client:
@@ -112,7 +116,7 @@ async def metadata_backup(arguments: Namespace) -> int:
         if arguments.directory:
             made, copied = await back_up(client, Path(arguments.directory)), Copies([], {})
         else:
-            made, copied = await back_up_everywhere(client, arguments.etcd)
+            made, copied = await back_up_everywhere(machine, client, arguments.etcd)
     return answer(
         arguments,
         asdict(made) | asdict(copied),
@@ -155,10 +159,11 @@ def open_directories(paths: Sequence[str]) -> Iterator[list[OfflineDirectory]]:
 
 
 async def metadata_import(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     export = await read_export(arguments.file)
     with open_directories(arguments.data) as directories:
         refuse_older(export, Salvage(directories))
-    _compare(arguments, sources.Copy(export, arguments.file))
+    _compare(machine, arguments, sources.Copy(export, arguments.file))
     async with open_store(arguments) as (store, keys):
         total = sum(map(len, export.keys.values()))
         with progress("import", total) as moved:
@@ -181,6 +186,7 @@ async def metadata_import(arguments: Namespace) -> int:
 
 async def metadata_accept(arguments: Namespace) -> int:
     """Show the consequences and, once confirmed, continue with what etcd holds."""
+    machine = machine_of(arguments)
     if arguments.json and not arguments.yes:
         raise UsageError("nothing was accepted: with --json, add --yes")
     async with open_session(arguments) as session:
@@ -190,7 +196,7 @@ async def metadata_accept(arguments: Namespace) -> int:
         reasons = _reasons(export, arguments.data)
         if not arguments.json:
             _print(export, reasons, bool(arguments.data))
-        _compare(arguments, await sources.of_etcd(session.store, session.keys, "etcd"))
+        _compare(machine, arguments, await sources.of_etcd(session.store, session.keys, "etcd"))
         if not arguments.yes:
             confirm(
                 "Continue with the metadata in etcd, and give up all later changes to it for good?",
@@ -214,10 +220,12 @@ async def metadata_accept(arguments: Namespace) -> int:
     )
 
 
-def _compare(arguments: Namespace, chosen: sources.Copy) -> None:
+def _compare(machine: Machine, arguments: Namespace, chosen: sources.Copy) -> None:
     """Show the metadata that is about to be used beside this host's copies."""
     export = chosen.export
-    found = HostSources(export.cluster, [*host_disks.all_places(), *map(Path, arguments.data)])
+    found = HostSources(
+        machine, export.cluster, [*host_disks.all_places(machine), *map(Path, arguments.data)]
+    )
     unheard = chosen.map.nodes.keys() - found.nodes
     if not arguments.json:
         for line in (*found.describe(chosen), *describe_unheard(export, unheard)):
@@ -257,8 +265,8 @@ async def metadata_release(arguments: Namespace) -> int:
             raise UsageError("nothing was changed: with --json, add --yes")
         plan = await _plan_release(client, hold) if hold.is_held else Plan()
         plan = _without_newer(plan, session, newer)
-        get_consent(arguments, plan)
-        await execute(arguments, plan, is_quiet=True)
+        get_consent(Terminal(arguments), plan)
+        await execute(Terminal(arguments, is_quiet=True), plan)
     facts |= plan.content()
     if has_flag(arguments, "dry_run"):
         return answer(arguments, facts | {"released": False}, "Nothing was changed")

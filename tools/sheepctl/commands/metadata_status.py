@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import socket
 from argparse import Namespace
 from collections.abc import Mapping
 
 from sheepctl.output import answer
-from sheepfs.admin.base.session import Address, Session, Where, open_session
+from sheepctl.terminal import machine_of
+from sheepfs.admin.base.session import Address, Session, Where
 from sheepfs.admin.repair.doubts import doubtful_disks
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import SheepError, UsageError
@@ -20,31 +19,35 @@ from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.sources import Copy
-from sheephost.plan.steps import exclusively
+from sheephost.machine.locks import exclusively
+from sheephost.machine.machine import Machine
 from sheephost.restore import etcd_alone, etcd_database, recovery_advice, restore_source
 from sheephost.restore.etcd_states import Members, hosts_in, is_set_up_by_sheepctl, look_at_members
 from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.host_sources import HostSources, describe_unheard, hosts_of
 from sheephost.restore.other_side import drives_elsewhere, verdict_on
 from sheephost.restore.recovery_advice import Advice, Outage, Situation
-from sheephost.system.host_etcd import DATA, HostEtcd, endpoints
-from sheephost.system.host_plan import IDENTITY
+from sheephost.system import host_etcd
+from sheephost.system.host_etcd import endpoints
 
 
 async def metadata_status(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     members, where = Members({}), Address(arguments.etcd, arguments.cluster)
     if is_set_up_by_sheepctl(arguments):
-        own = HostEtcd.here(IDENTITY)
-        if own and os.geteuid() != 0:
+        own = host_etcd.member_here(machine, machine.identity_dir)
+        if own and not machine.is_root():
             raise UsageError("only root can read this host's copies of the metadata")
-        members = await look_at_members(arguments, hosts_in(arguments), own.address if own else "")
+        members = await look_at_members(
+            machine, arguments, hosts_in(arguments), own.address if own else ""
+        )
         working = [host for host, state in members.states.items() if state is State.WORKS]
         where = where._replace(etcd=endpoints(working, parse_endpoints(arguments.etcd)[0].port))
     if where.etcd:
-        async with open_session(where) as session:
-            lines, advice = await _with_etcd(session, members)
+        async with machine.open_session(where) as session:
+            lines, advice = await _with_etcd(machine, session, members)
     else:
-        lines, advice = await _without_etcd(arguments, members)
+        lines, advice = await _without_etcd(machine, arguments, members)
     content = {
         "members": {host: state.name.lower() for host, state in members.states.items()},
         "found": lines,
@@ -54,36 +57,47 @@ async def metadata_status(arguments: Namespace) -> int:
     return 1 if advice.command else 0
 
 
-async def _without_etcd(where: Where, members: Members) -> tuple[list[str], Advice]:
+async def _without_etcd(
+    machine: Machine, where: Where, members: Members
+) -> tuple[list[str], Advice]:
     lines, member = [], None
-    if members.own and (HostEtcd.has_data() or etcd_database.has_cluster(DATA, where.cluster)):
+    if members.own and (
+        host_etcd.has_data(machine) or etcd_database.has_cluster(machine.etcd_data, where.cluster)
+    ):
         try:
-            with exclusively():
-                member, witnesses = await etcd_alone.examine(IDENTITY, where.cluster)
+            with exclusively(machine.setup_lock):
+                member, witnesses = await etcd_alone.examine(
+                    machine, machine.identity_dir, where.cluster
+                )
             lines += [*witnesses.describe(), *describe_unheard(member.export, witnesses.silent)]
         except SheepError as error:
             lines.append(f"This host's member cannot be used: {error}")
     if member is None:
-        found = HostSources(next(iter(restore_source.own_drives().values()), ""))
+        found = HostSources(machine, next(iter(restore_source.own_drives(machine).values()), ""))
         return [*found.describe(), *lines], recovery_advice.without_etcd(Outage(members))
-    found = HostSources(member.export.cluster)
+    found = HostSources(machine, member.export.cluster)
     seen = Outage(members, has_member=True, is_member_outdated=bool(found.newer_than(member)))
     return [*found.describe(member), *lines], recovery_advice.without_etcd(seen)
 
 
-async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Advice]:
+async def _with_etcd(
+    machine: Machine, session: Session, members: Members
+) -> tuple[list[str], Advice]:
     store, keys = session.store, session.keys
     # The copies and the nodes come first, so that a delay can only make etcd look newer.
-    found, witnesses = HostSources(session.config.cluster), await ask_witnesses(session)
+    found, witnesses = (
+        HostSources(machine, session.config.cluster),
+        await ask_witnesses(machine, session),
+    )
     etcd = await sources.of_etcd(store, keys, "etcd")
     current = etcd.map
     reports = await session.reports(current)
     running = _running_elsewhere(etcd, reports, witnesses.ahead)
     waiting = await admission.diverged(store, keys)
     diverged = {one.host: one.timeline for one in waiting}
-    for drive in drives_elsewhere(current):
+    for drive in drives_elsewhere(machine, current):
         if verdict_on(drive, current) is Verdict.DIVERGED:
-            diverged[socket.gethostname()] = id_of(drive.past.chain)
+            diverged[machine.name()] = id_of(drive.past.chain)
     alive = {node.id for node in await hold.running_nodes(store, keys)}
     # Nodes that answer count too: their leases may have ended while etcd was away.
     alive |= {n for n in witnesses.agreeing if n in reports and reports[n].answers}
@@ -99,7 +113,9 @@ async def _with_etcd(session: Session, members: Members) -> tuple[list[str], Adv
         diverged,
         can_serve=len(hosts_of(etcd.export, alive)) >= len(diverged)
         and not any(one.node in awaited for one in waiting),
-        is_rolled_back=is_settled and bool(witnesses.ahead) and not drives_elsewhere(current),
+        is_rolled_back=is_settled
+        and bool(witnesses.ahead)
+        and not drives_elsewhere(machine, current),
         is_outdated=bool(found.newer_than(etcd)),
         is_open=current.awaits_saved_maps,
         absent=hosts_of(etcd.export, absent),

@@ -17,9 +17,10 @@ from types import FrameType
 
 from sheepctl.quickstart.local_cluster import EBS_PORT, LocalCluster, is_mounted
 from sheepctl.quickstart.processes import StartError
+from sheepctl.terminal import machine_of
 from sheepfs.admin.base.mounts import real_path
 from sheepfs.core.errors import TerminalError, UsageError
-from sheephost.plan.steps import missing_programs
+from sheephost.machine.machine import Machine
 
 FIRST_VDI = ("vm1", "20G")
 FUSE_DEVICE = "/dev/fuse"
@@ -184,16 +185,16 @@ def _mount_point(cluster: LocalCluster, wanted: str) -> Path | None:
     return path
 
 
-def _check_installed(ebs: bool, console: bool, mounts: bool) -> None:
+def _check_installed(machine: Machine, ebs: bool, console: bool, mounts: bool) -> None:
     """Name all that is missing before anything starts. Raises TerminalError."""
     packages = {"etcd": "etcd-server"} | ({"fusermount3": "fuse3"} if mounts else {})
-    wanted = {program: packages[program] for program in missing_programs(*packages)}
+    wanted = {program: packages[program] for program in machine.missing_programs(*packages)}
     if find_spec("pyfuse3") is None:
         wanted["sheepfs"] = "sheepfs"  # The package sheepctl comes without the mount.
     problems = []
     if wanted:
         problem = f"{' and '.join(wanted)} must be installed first"
-        if not missing_programs("apt-get"):
+        if not machine.missing_programs("apt-get"):
             problem += f": run apt-get install {' '.join(wanted.values())}"
         problems.append(problem)
     modules = ["hypercorn", "starlette"] if ebs or console else []
@@ -219,6 +220,7 @@ def _stop(cluster: LocalCluster) -> int:
 
 
 def quickstart(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     if arguments.stop and arguments.detach:
         raise UsageError("give --detach or --stop, not both")
     try:
@@ -228,7 +230,7 @@ def quickstart(arguments: Namespace) -> int:
         if arguments.stop:
             return _stop(cluster)
         mount = _mount_point(cluster, arguments.mount)
-        _check_installed(arguments.ebs, arguments.console, mount is not None)
+        _check_installed(machine, arguments.ebs, arguments.console, mount is not None)
         # Its nodes share a drive, of which each would take up to 1 GiB while it is empty.
         cluster.env["SHEEPFS_PREALLOCATE_MIB"] = os.environ.get("SHEEPFS_PREALLOCATE_MIB", "128")
         return run(cluster, mount, arguments.detach, arguments.ebs, arguments.console)

@@ -8,6 +8,7 @@ from argparse import Namespace
 from functools import partial
 
 from sheepctl.output import answer, say
+from sheepctl.terminal import machine_of
 from sheepfs.admin.base.client import open_client
 from sheepfs.admin.base.session import Address
 from sheepfs.admin.health.report.cluster_parts import add_cluster
@@ -17,6 +18,7 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.net.transport import TCP
 from sheepfs.runtime.service import find_cluster, find_identity
 from sheepfs.runtime.units import format_size, parse_since
+from sheephost.machine.machine import Machine
 from sheephost.restore.etcd_states import explain_outage
 from sheephost.system.host_report import add_host
 
@@ -25,11 +27,12 @@ MOST_LINES = 1_000_000
 
 
 async def report(arguments: Namespace) -> int:
+    machine = machine_of(arguments)
     since = parse_since(arguments.since, "--since")
     found = BugReport()
     path = arguments.file or found.file_name
     _check(arguments, path)
-    await _add_cluster(found, arguments, since)
+    await _add_cluster(machine, found, arguments, since)
     await add_host(found, since, arguments.lines, arguments.log)
     for title, why in found.missing.items():
         say(f"the report lacks {title}: {why}")
@@ -68,7 +71,9 @@ def _check(arguments: Namespace, path: str) -> None:
         raise UsageError("the report and --json cannot share standard output: name a file")
 
 
-async def _add_cluster(found: BugReport, arguments: Namespace, since: float) -> None:
+async def _add_cluster(
+    machine: Machine, found: BugReport, arguments: Namespace, since: float
+) -> None:
     """Add what the cluster says. Broken settings or certificates are a result, not an error."""
     where = None
     with found.attempt(CLUSTER) as limit:
@@ -79,10 +84,10 @@ async def _add_cluster(found: BugReport, arguments: Namespace, since: float) -> 
             limit.deadline = math.inf  # From here on, each part has a limit of its own.
             await add_cluster(found, client, since)
     if where and CLUSTER in found.missing:
-        await found.add("etcd", {"why etcd does not answer": partial(_outage, where)})
+        await found.add("etcd", {"why etcd does not answer": partial(_outage, machine, where)})
 
 
-async def _outage(where: Address) -> str:
+async def _outage(machine: Machine, where: Address) -> str:
     if TCP.identity is not None and TCP.identity.me.is_over:
         return "This host's certificate has expired."
-    return "\n".join(await explain_outage(where))
+    return "\n".join(await explain_outage(machine, where))

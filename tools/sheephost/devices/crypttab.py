@@ -8,10 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sheephost.machine import config_files
+from sheephost.machine.machine import Machine
 
-CRYPTTAB = Path("/etc/crypttab")
-KEY_DIRECTORIES = (Path("/etc/cryptsetup-keys.d"), Path("/run/cryptsetup-keys.d"))
-"""Where the boot looks for NAME.key if a line names no key file."""
 OPTIONS = "luks,nofail,headless=true,discard"
 """The boot waits neither for a dead drive, nor for a passphrase if the key file is wrong."""
 
@@ -32,9 +30,9 @@ class Entry(NamedTuple):
     options: Mapping[str, str]
 
 
-def entries() -> list[Entry]:
+def entries(machine: Machine) -> list[Entry]:
     """Return all lines. Raises TerminalError."""
-    return [_entry(*words[:4]) for words in config_files.rows(CRYPTTAB) if len(words) > 1]
+    return [_entry(*words[:4]) for words in config_files.rows(machine.crypttab) if len(words) > 1]
 
 
 def _entry(name: str, source: str, key: str = "none", options: str = "") -> Entry:
@@ -43,24 +41,26 @@ def _entry(name: str, source: str, key: str = "none", options: str = "") -> Entr
     return Entry(name, source, key_file, {option: value for option, _, value in pairs})
 
 
-def implied_key_file(name: str) -> Path | None:
+def implied_key_file(machine: Machine, name: str) -> Path | None:
     """Return the key file that the boot finds for a mapping whose line names none."""
-    files = (directory / f"{name}.key" for directory in KEY_DIRECTORIES)
+    files = (directory / f"{name}.key" for directory in machine.boot_key_dirs)
     return next(filter(os.path.lexists, files), None)
 
 
-def line_of(uuid: str) -> Line | None:
+def line_of(machine: Machine, uuid: str) -> Line | None:
     """Return the line that names a drive by its UUID. Raises TerminalError."""
-    return next((Line(one.name, one.key_file) for one in entries() if uuid in one.source), None)
+    return next(
+        (Line(one.name, one.key_file) for one in entries(machine) if uuid in one.source), None
+    )
 
 
-def add(name: str, uuid: str, key_file: Path) -> None:
+def add(machine: Machine, name: str, uuid: str, key_file: Path) -> None:
     """Add a line, unless the drive has one. Raises TerminalError."""
-    if line_of(uuid) is None:
-        replace(name, uuid, key_file)
+    if line_of(machine, uuid) is None:
+        replace(machine, name, uuid, key_file)
 
 
-def replace(name: str, uuid: str, key_file: Path) -> None:
+def replace(machine: Machine, name: str, uuid: str, key_file: Path) -> None:
     """Add a line in place of those that are garbled forms of it. Raises TerminalError."""
 
     def is_garbled_form(line: str) -> bool:
@@ -68,14 +68,14 @@ def replace(name: str, uuid: str, key_file: Path) -> None:
         has_our_key = len(words) > 2 and uuid in words[1] and words[2] == str(key_file)
         return words[:1] == [name] or has_our_key
 
-    lines = config_files.lines(config_files.read(CRYPTTAB))
+    lines = config_files.lines(config_files.read(machine.crypttab))
     kept = "".join(line for line in lines if not is_garbled_form(line))
     new = f"{name} UUID={uuid} {key_file} {OPTIONS}"
-    config_files.save(CRYPTTAB, config_files.with_line(kept, new))
+    config_files.save(machine.crypttab, config_files.with_line(kept, new))
 
 
-def remove(name: str) -> None:
+def remove(machine: Machine, name: str) -> None:
     """Remove the line of a mapping. Raises TerminalError."""
-    lines = config_files.lines(config_files.read(CRYPTTAB))
+    lines = config_files.lines(config_files.read(machine.crypttab))
     if (kept := [line for line in lines if config_files.fields(line)[:1] != [name]]) != lines:
-        config_files.save(CRYPTTAB, "".join(kept))
+        config_files.save(machine.crypttab, "".join(kept))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 from contextlib import suppress
@@ -10,9 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from sheepfs.core.errors import TerminalError, UsageError
-from sheephost.plan.guard import Erasure
-from sheephost.plan.steps import run
-from storaged.membership.drive_report import identify_drive
+from sheephost.machine.machine import Machine
+from sheephost.plan.plan import Erasure
 
 EDGE_BYTES = 4 << 20
 """Read whole at both ends of a device, where most formats have their headers."""
@@ -67,9 +65,9 @@ _CLEARED_AT_END = (
 _END_BYTES, _SECTOR_BYTES = 256 << 10, 512
 
 
-def formatting(device: Path) -> Erasure:
+def formatting(machine: Machine, device: Path) -> Erasure:
     """Return what formatting a device without a signature would erase. Raises UsageError."""
-    named = _named(device)
+    named = _named(machine, device)
     try:
         with device.open("rb") as file:
             if name := _cleared_format(file.fileno(), named.size_bytes):
@@ -117,35 +115,26 @@ def _is_blank(fd: int, end_bytes: int, start_bytes: int = 0) -> bool:
     return all(has_no_data(os.pread(fd, length, start_bytes + at)) for at, length in ranges)
 
 
-def describe(device: Path) -> str:
+def describe(machine: Machine, device: Path) -> str:
     """Name a device with its size, model, serial number and partitions. Raises UsageError."""
-    label = _named(device).label
+    label = _named(machine, device).label
     with suppress(TerminalError):  # It has no partition table.
-        table = run("partx", "--noheadings", "--output", "SIZE,NAME", "-", device)
+        table = machine.run("partx", "--noheadings", "--output", "SIZE,NAME", "-", device)
         if partitions := [" ".join(line.split()) for line in table.splitlines()]:
             return f"{label}, with partitions of {' and '.join(partitions)},"
     return label
 
 
-def is_busy(device: Path) -> bool:
-    """Return whether the kernel uses a device or a partition of it. Source: open(2), O_EXCL."""
-    try:
-        os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
-    except OSError as error:
-        return error.errno == errno.EBUSY
-    return False
-
-
-def _named(device: Path) -> Erasure:
+def _named(machine: Machine, device: Path) -> Erasure:
     try:
         with device.open("rb") as file:
             size_bytes = file.seek(0, os.SEEK_END)
     except OSError as error:
         raise UsageError(f"cannot read {device}: {error.strerror}") from error
-    return replace(erasure_on(device, "", size_bytes), is_format=True)
+    return replace(erasure_on(machine, device, "", size_bytes), is_format=True)
 
 
-def erasure_on(path: Path, what: str, size_bytes: int) -> Erasure:
+def erasure_on(machine: Machine, path: Path, what: str, size_bytes: int) -> Erasure:
     """Return an erasure that names the drive below a device or a directory."""
-    drive = identify_drive(path)
+    drive = machine.identify_drive(path)
     return Erasure(path, what, size_bytes, drive.get("model", ""), drive.get("serial", ""))

@@ -23,15 +23,12 @@ from sheepfs.identity import files
 from sheepfs.identity.cluster_key import ClusterKey, SealError, sealed_by
 from sheepfs.runtime import durable
 from sheephost.devices import crypttab, luks
-from sheephost.plan.steps import exclusively
+from sheephost.machine.locks import exclusively
+from sheephost.machine.machine import Machine
 
-KEYS = Path("/etc/sheepfs/drive-keys")
 KEY_BYTES = 64
 TOKEN_TYPE, TOKEN_FORMAT = "sheepfs", 1
 _SEAL_LABEL = "drive key"
-
-_offered: dict[str, ClusterKey] = {}
-"""By id. Like its identity, these belong to the process: any of its steps may read a drive."""
 
 
 class LockedError(UsageError):
@@ -89,9 +86,9 @@ class SealedCopy(NamedTuple):
         return None
 
 
-def offer(keys: Iterable[ClusterKey]) -> None:
-    """Let this process open the drives whose keys are sealed with any of these."""
-    _offered.update({key.id: key for key in keys})
+def offer(machine: Machine, keys: Iterable[ClusterKey]) -> None:
+    """Let this machine open the drives whose keys are sealed with any of these."""
+    machine.cluster_keys.update({key.id: key for key in keys})
 
 
 def has_tokens(header: luks.Header) -> bool:
@@ -108,16 +105,16 @@ def sealed_copies(header: luks.Header) -> list[SealedCopy]:
     ]
 
 
-def key_file(uuid: str) -> Path:
+def key_file(machine: Machine, uuid: str) -> Path:
     """Return where this host keeps the key of the drive with this UUID."""
-    return KEYS / f"{uuid}.key"
+    return machine.drive_keys / f"{uuid}.key"
 
 
-def store(uuid: str, key: bytes) -> None:
+def store(machine: Machine, uuid: str, key: bytes) -> None:
     """Write a key file, atomically and durably. Raises SheepError."""
-    path = key_file(uuid)
+    path = key_file(machine, uuid)
     new = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    _make_directory()
+    _make_directory(machine)
     files.write(new, key, 0o600)
     try:
         durable.replace(new, path)
@@ -125,35 +122,38 @@ def store(uuid: str, key: bytes) -> None:
         raise TerminalError(f"cannot write {path}: {error.strerror}") from error
 
 
-def _make_directory() -> None:
+def _make_directory(machine: Machine) -> None:
     try:
-        durable.make_directories(KEYS, 0o700)
+        durable.make_directories(machine.drive_keys, 0o700)
     except OSError as error:
-        raise TerminalError(f"cannot make {KEYS}: {error.strerror}") from error
+        raise TerminalError(f"cannot make {machine.drive_keys}: {error.strerror}") from error
 
 
-def key_of(device: Path, header: luks.Header) -> bytes:
+def key_of(machine: Machine, device: Path, header: luks.Header) -> bytes:
     """Return a key that a drive accepts. Raises LockedError, or another SheepError."""
     tried = set()
-    for key in _candidates(header):
-        if key not in tried and luks.accepts(device, key):
+    for key in _candidates(machine, header):
+        if key not in tried and luks.accepts(machine, device, key):
             return key
         tried.add(key)
-    raise LockedError(f"{device} is encrypted, and {_why_locked(device, header)}")
+    raise LockedError(f"{device} is encrypted, and {_why_locked(machine, device, header)}")
 
 
-def _candidates(header: luks.Header) -> Iterator[bytes]:
-    line = crypttab.line_of(header.uuid)
-    for path in (key_file(header.uuid), *([line.key_file] if line and line.key_file else [])):
+def _candidates(machine: Machine, header: luks.Header) -> Iterator[bytes]:
+    line = crypttab.line_of(machine, header.uuid)
+    for path in (
+        key_file(machine, header.uuid),
+        *([line.key_file] if line and line.key_file else []),
+    ):
         with suppress(OSError):
             if key := path.read_bytes():
                 yield key
-    yield from filter(None, (copy.opened(_offered) for copy in sealed_copies(header)))
+    yield from filter(None, (copy.opened(machine.cluster_keys) for copy in sealed_copies(header)))
 
 
-def _why_locked(device: Path, header: luks.Header) -> str:
+def _why_locked(machine: Machine, device: Path, header: luks.Header) -> str:
     copies = sealed_copies(header)
-    if any(copy.key_id in _offered or not copy.key_id for copy in copies):
+    if any(copy.key_id in machine.cluster_keys or not copy.key_id for copy in copies):
         return (
             "the right cluster key does not open it: its header is damaged, or its key slots were"
             " erased. Its node's data must come from the other copies"
@@ -161,16 +161,16 @@ def _why_locked(device: Path, header: luks.Header) -> str:
     if not copies and has_tokens(header):
         return "a newer version of sheepfs has sealed its key: upgrade this host"
     if not copies:
-        return f"its header has no copy of its key. The host that used it has the key in {KEYS}"
+        return f"its header has no copy of its key. The host that used it has the key in {machine.drive_keys}"
     needed = " or ".join(sorted({copy.key_id for copy in copies}))
-    instead = f", not {' or '.join(sorted(_offered))}" if _offered else ""
+    instead = f", not {' or '.join(sorted(machine.cluster_keys))}" if machine.cluster_keys else ""
     return (
         f"needs the cluster key {needed}{instead}. It belongs to cluster {copies[0].cluster}. Give"
         f" the saved key: sheepctl drive open {quoted(device)} --key FILE"
     )
 
 
-def seal(device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None:
+def seal(machine: Machine, device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None:
     """Let the current and the saved cluster key open a drive, and no retired one.
 
     Args:
@@ -179,13 +179,13 @@ def seal(device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None
     Raises:
         SheepError: each key that should open the drive, and did so before, still does.
     """
-    offer(keyring.known.values())
-    _make_directory()
+    offer(machine, keyring.known.values())
+    _make_directory(machine)
     # Tokens are deleted by number, and another process could give a number to a new token.
     # Each drive has a lock of its own, so that one which hangs holds up no other.
-    with exclusively(KEYS / f".{luks.read_header(device).uuid}.lock"):
-        header, wanted = luks.read_header(device), keyring.sealing
-        key = key_of(device, header)
+    with exclusively(machine.drive_keys / f".{luks.read_header(machine, device).uuid}.lock"):
+        header, wanted = luks.read_header(machine, device), keyring.sealing
+        key = key_of(machine, device, header)
 
         def good_copies() -> list[SealedCopy]:
             own = (copy for copy in sealed_copies(header) if copy.cluster == keyring.cluster)
@@ -194,8 +194,8 @@ def seal(device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None
         for id_ in sorted(wanted.keys() - {copy.key_id for copy in good_copies()}):
             token = {"type": TOKEN_TYPE, "keyslots": [], "format": TOKEN_FORMAT}
             sealed = wanted[id_].seal(_SEAL_LABEL, key).decode()
-            luks.add_token(device, {**token, "cluster": keyring.cluster, "sealed": sealed})
-            header = luks.read_header(device)
+            luks.add_token(machine, device, {**token, "cluster": keyring.cluster, "sealed": sealed})
+            header = luks.read_header(machine, device)
         good = good_copies()
         if wanted.keys() != {copy.key_id for copy in good}:
             raise TerminalError(f"the header of {device} has not kept the sealed key")
@@ -203,4 +203,4 @@ def seal(device: Path, keyring: Keyring, *, keeps_retired: bool = False) -> None
             is_broken = copy.key_id in wanted or not copy.key_id
             may_go = keyring.is_retired(copy.key_id) and not keeps_retired
             if is_broken or may_go or copy.cluster != keyring.cluster:
-                luks.remove_token(device, copy.number)
+                luks.remove_token(machine, device, copy.number)

@@ -13,19 +13,18 @@ from __future__ import annotations
 import os
 import re
 import secrets
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
-from sheepctl.output import say
-from sheepctl.progress_bar import progress
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.quoting import quoted
+from sheepfs.runtime.feedback import note, progress
 from sheephost.devices import crypttab, devices, drive_keys, luks
 from sheephost.devices.drive_keys import Keyring
-from sheephost.plan.steps import UNITS, missing_programs, run, write
+from sheephost.machine.files import write
+from sheephost.machine.machine import Machine
 
 LABEL = "sheepfs"
 """Marks a header or a file system created here, so that a retry never reformats it."""
@@ -33,7 +32,6 @@ UNFINISHED, UNWIPED = "unfinished", "unfinished, not overwritten"
 """A new header's subsystem. With the second, the drive may still have plain data."""
 SAMPLED = "only sampled for old data"
 """The subsystem of a finished header, if the drive was neither checked nor overwritten."""
-UPKEEP_DROP_IN = Path("/etc/systemd/system/sheepfs-upkeep.service.d/encrypted-drives.conf")
 _UPKEEP_ACCESS = """\
 # Written by sheepctl. The upkeep seals the keys of encrypted drives in their headers.
 [Service]
@@ -47,22 +45,22 @@ _OWN_NAME = re.compile(_PREFIX + r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PIECE_BYTES = 8 << 20
 
 
-def check_host() -> None:
+def check_host(machine: Machine) -> None:
     """Raise UsageError if this host could not make an encrypted drive, or unlock it at boot."""
-    missing = ["cryptsetup-bin"] if missing_programs("cryptsetup") else []
-    generators = (units.with_name("system-generators") for units in UNITS)
+    missing = ["cryptsetup-bin"] if machine.missing_programs("cryptsetup") else []
+    generators = (units.with_name("system-generators") for units in machine.unit_dirs)
     if not any((each / "systemd-cryptsetup-generator").exists() for each in generators):
         missing.append("systemd-cryptsetup")
     if missing:
         raise UsageError(f"encrypted drives need more: apt-get install {' '.join(missing)}")
-    if not (Path("/sys/module/dm_crypt").exists() or _can_load("dm-crypt")):
+    if not ((machine.sysfs / "module/dm_crypt").exists() or _can_load(machine, "dm-crypt")):
         raise UsageError("encrypted drives need the module dm-crypt, which this kernel lacks")
 
 
-def _can_load(module: str) -> bool:
-    if missing_programs("modprobe"):
+def _can_load(machine: Machine, module: str) -> bool:
+    if machine.missing_programs("modprobe"):
         return False
-    return subprocess.run(["modprobe", "-q", "--dry-run", module], check=False).returncode == 0
+    return machine.execute(["modprobe", "-q", "--dry-run", module]).returncode == 0
 
 
 def is_luks(signatures: list[str]) -> bool:
@@ -85,28 +83,28 @@ def name_of(header: luks.Header) -> str:
     return f"{_PREFIX}{header.uuid}"
 
 
-def own_mapping(device: Path) -> Path | None:
+def own_mapping(machine: Machine, device: Path) -> Path | None:
     """Return a drive's mapping if sheepctl has named it. Reads no drive."""
-    mapping = luks.mapping_of(device)
+    mapping = luks.mapping_of(machine, device)
     return mapping if mapping and _OWN_NAME.fullmatch(mapping.name) else None
 
 
-def drive_below(path: Path) -> Path:
+def drive_below(machine: Machine, path: Path) -> Path:
     """Return the drive that one of sheepctl's mappings shows; any other path as it is."""
-    for device in luks.open_devices().values() if path.is_block_device() else ():
-        if (mapping := own_mapping(device)) and mapping.resolve() == path.resolve():
+    for device in luks.open_devices(machine).values() if machine.is_device(path) else ():
+        if (mapping := own_mapping(machine, device)) and mapping.resolve() == path.resolve():
             return device
     return path
 
 
-def refuse_administrators(device: Path, header: luks.Header) -> None:
+def refuse_administrators(machine: Machine, device: Path, header: luks.Header) -> None:
     """Raise UsageError if the administrator unlocks a drive under a name of their own."""
-    line, mapping = crypttab.line_of(header.uuid), luks.mapping_of(device)
+    line, mapping = crypttab.line_of(machine, header.uuid), luks.mapping_of(machine, device)
     for name in (line and line.name, mapping and mapping.name):
         if name and name != name_of(header):
             raise UsageError(
                 f"{device} is encrypted, and this host unlocks it as {name}: name"
-                f" {quoted(luks.MAPPER / name)} instead"
+                f" {quoted(machine.mapper / name)} instead"
             )
 
 
@@ -115,12 +113,13 @@ def may_have_plain_data(header: luks.Header | None) -> bool:
     return header is None or header.subsystem == UNWIPED
 
 
-def begin(device: Path, uuid: str) -> None:
+def begin(machine: Machine, device: Path, uuid: str) -> None:
     """Replace what a drive has by an unfinished header, for `encrypt`. Raises SheepError."""
-    luks.create(device, secrets.token_bytes(drive_keys.KEY_BYTES), uuid, LABEL, UNWIPED)
+    luks.create(machine, device, secrets.token_bytes(drive_keys.KEY_BYTES), uuid, LABEL, UNWIPED)
 
 
 def encrypt(
+    machine: Machine,
     device: Path,
     former: luks.Header | None,
     keyring: Keyring | None,
@@ -141,24 +140,24 @@ def encrypt(
     if former and not is_unfinished(former):
         raise TerminalError(f"{device} is encrypted already, and is left as it is")
     if former:
-        luks.close(name_of(former))
+        luks.close(machine, name_of(former))
     overwrites = may_have_plain_data(former)
     uuid, key = uuid or str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
-    luks.create(device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
-    header = luks.read_header(device)
+    luks.create(machine, device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
+    header = luks.read_header(machine, device)
     is_sampled = (
         overwrites and trusts_samples and devices.looks_blank(device, header.data_offset_bytes)
     )
     if overwrites and not is_sampled:
         overwrite(device, header.data_offset_bytes, check_cancelled)
-        luks.relabel(device, LABEL, UNFINISHED)
-    drive_keys.store(uuid, key)
+        luks.relabel(machine, device, LABEL, UNFINISHED)
+    drive_keys.store(machine, uuid, key)
     if keyring:
-        drive_keys.seal(device, keyring)
-    with unlocked(device) as mapping:
+        drive_keys.seal(machine, device, keyring)
+    with unlocked(machine, device) as mapping:
         # -F, because what a new key decrypts is random, and may look like a partition table.
-        run("mkfs.ext4", "-q", "-F", "-m", "0", "-L", LABEL, mapping)
-    luks.relabel(device, LABEL, SAMPLED if is_sampled else "")
+        machine.run("mkfs.ext4", "-q", "-F", "-m", "0", "-L", LABEL, mapping)
+    luks.relabel(machine, device, LABEL, SAMPLED if is_sampled else "")
 
 
 def overwrite(
@@ -201,53 +200,53 @@ def _write_zeros(fd: int, at: int, count: int) -> None:
 
 
 @contextmanager
-def unlocked(device: Path) -> Iterator[Path]:
+def unlocked(machine: Machine, device: Path) -> Iterator[Path]:
     """Yield a drive's mapping, and lock the drive again if it was locked. Raises SheepError."""
-    if mapping := luks.mapping_of(device):
+    if mapping := luks.mapping_of(machine, device):
         yield mapping
         return
-    header = luks.read_header(device)
-    key = drive_keys.key_of(device, header)
+    header = luks.read_header(machine, device)
+    key = drive_keys.key_of(machine, device, header)
     try:
-        yield luks.open_as(device, name_of(header), key)
+        yield luks.open_as(machine, device, name_of(header), key)
     finally:
-        luks.close(name_of(header))
+        luks.close(machine, name_of(header))
 
 
-def unlock(device: Path, header: luks.Header) -> Path:
+def unlock(machine: Machine, device: Path, header: luks.Header) -> Path:
     """Store a drive's key on this host, and return its mapping. Raises SheepError."""
-    key = drive_keys.key_of(device, header)
-    drive_keys.store(header.uuid, key)
-    return luks.mapping_of(device) or luks.open_as(device, name_of(header), key)
+    key = drive_keys.key_of(machine, device, header)
+    drive_keys.store(machine, header.uuid, key)
+    return luks.mapping_of(machine, device) or luks.open_as(machine, device, name_of(header), key)
 
 
-def attach(device: Path) -> Path:
+def attach(machine: Machine, device: Path) -> Path:
     """Like `unlock`, now and at each boot."""
-    header = luks.read_header(device)
+    header = luks.read_header(machine, device)
     if is_unfinished(header):
         raise UsageError(f"the encryption of {device} is unfinished: sheepctl drive add {device}")
-    check_host()
-    mapping = unlock(device, header)
-    crypttab.add(name_of(header), header.uuid, drive_keys.key_file(header.uuid))
-    give_upkeep_access()
+    check_host(machine)
+    mapping = unlock(machine, device, header)
+    crypttab.add(machine, name_of(header), header.uuid, drive_keys.key_file(machine, header.uuid))
+    give_upkeep_access(machine)
     return mapping
 
 
-def detach(source: str) -> None:
+def detach(machine: Machine, source: str) -> None:
     """Undo `attach`, if this source from fstab is its mapping. The key file stays."""
     name = Path(source).name
-    if Path(source).parent == luks.MAPPER and _OWN_NAME.fullmatch(name):
-        if not crypttab.line_of(name.removeprefix(_PREFIX)):
+    if Path(source).parent == machine.mapper and _OWN_NAME.fullmatch(name):
+        if not crypttab.line_of(machine, name.removeprefix(_PREFIX)):
             return
         try:
-            luks.close(name)
+            luks.close(machine, name)
         except SheepError as error:  # A drive that has failed must still be removable.
-            say(f"{source} stays unlocked until the next boot: {error}")
-        crypttab.remove(name)
+            note(f"{source} stays unlocked until the next boot: {error}")
+        crypttab.remove(machine, name)
 
 
-def give_upkeep_access() -> None:
+def give_upkeep_access(machine: Machine) -> None:
     """Let the daily upkeep reach this host's drives, which its sandbox otherwise hides."""
-    if not UPKEEP_DROP_IN.exists():
-        write(UPKEEP_DROP_IN, _UPKEEP_ACCESS)
-        run("systemctl", "daemon-reload")
+    if not machine.upkeep_drop_in.exists():
+        write(machine.upkeep_drop_in, _UPKEEP_ACCESS)
+        machine.run("systemctl", "daemon-reload")

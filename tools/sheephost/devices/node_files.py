@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from sheepfs.runtime import mountinfo
 from sheephost.devices.devices import erasure_on
-from sheephost.plan.guard import Erasure
+from sheephost.machine.machine import Machine
+from sheephost.plan.plan import Erasure
 
 RELEASED = "released"
 """An empty file by which `sheepctl leave` records that the cluster no longer needs this node."""
@@ -38,23 +38,23 @@ _FILE_PATTERNS = (
 _FILES = re.compile("|".join(_FILE_PATTERNS))
 
 
-def own_entries(place: Path) -> Iterator[Path]:
+def own_entries(machine: Machine, place: Path) -> Iterator[Path]:
     """Yield a node's files, and each of its directories after the content. Raises OSError."""
-    return (Path(path) for path, is_own in _survey(place) if is_own)
+    return (Path(path) for path, is_own in _survey(machine, place) if is_own)
 
 
-def other_entries(place: Path) -> list[Path]:
+def other_entries(machine: Machine, place: Path) -> list[Path]:
     """Return the files and whole directories that no node wrote. Raises OSError.
 
     It skips the directories of placement groups, which may have millions of files.
     """
-    others = (Path(path) for path, is_own in _survey(place, depth=2) if not is_own)
+    others = (Path(path) for path, is_own in _survey(machine, place, depth=2) if not is_own)
     return sorted(path for path in others if path.name != "lost+found")
 
 
-def _survey(place: Path, depth: int = 3) -> Iterator[tuple[str, bool]]:
+def _survey(machine: Machine, place: Path, depth: int = 3) -> Iterator[tuple[str, bool]]:
     """Yield each path up to `depth` directories down, and whether it is the node's."""
-    mount_points = set(map(str, mountinfo.by_path()))
+    mount_points = {str(mount.path) for mount in machine.mounts()}
 
     def walk(directory: str, prefix: str) -> Iterator[tuple[str, bool]]:
         for entry in list(os.scandir(directory)):
@@ -71,12 +71,12 @@ def _survey(place: Path, depth: int = 3) -> Iterator[tuple[str, bool]]:
     return walk(os.path.realpath(place), "")
 
 
-def own_bytes(place: Path) -> int:
+def own_bytes(machine: Machine, place: Path) -> int:
     """Return the space that a node's files take. Raises OSError."""
     # Cold data has millions of files, so ask the file system if the node has it to itself.
-    if place.resolve().is_mount() and not other_entries(place):
+    if machine.mounted_device(place.resolve()) is not None and not other_entries(machine, place):
         return shutil.disk_usage(place).used
-    return size_of(own_entries(place))
+    return size_of(own_entries(machine, place))
 
 
 def size_of(paths: Iterable[Path]) -> int:
@@ -88,9 +88,9 @@ def size_of(paths: Iterable[Path]) -> int:
     return total
 
 
-def erasure_of(directory: Path, what: str) -> Erasure:
+def erasure_of(machine: Machine, directory: Path, what: str) -> Erasure:
     """Describe the erasure of a whole directory."""
-    return erasure_on(directory, what, size_of(directory.rglob("*")))
+    return erasure_on(machine, directory, what, size_of(directory.rglob("*")))
 
 
 def delete(entries: Iterable[Path]) -> None:

@@ -19,7 +19,7 @@ from sheepfs.admin.nodes.survival import LOSES_DATA
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.pools import copies_in
 from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import Plan
+from sheephost.plan.plan import Plan
 from sheephost.plan.proof import DAMAGE
 from sheephost.system.restart_check import BLOCKING
 

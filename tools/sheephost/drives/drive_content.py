@@ -23,44 +23,43 @@ from sheepfs.core.quoting import quoted
 from sheepfs.core.records import NodeRecord
 from sheephost.devices import encrypted_drives, node_files
 from sheephost.devices.devices import erasure_on
-from sheephost.plan.guard import Plan
-from sheephost.plan.steps import run, sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
+from sheephost.plan.plan import Plan
 from sheephost.system import host_plan
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.superblock import Superblock
 
-TEMPORARY_MOUNTS = Path("/run/sheepctl-")
-"""How their paths begin. A command that is killed may leave one behind."""
 _START_OVER = "docs/operation/runbooks/lost-etcd.md#start-anew-instead"
 
 
-def content_of(drive: Path) -> Superblock | None:
+def content_of(machine: Machine, drive: Path) -> Superblock | None:
     """Return the superblock on a device or in a directory; None if it has none.
 
     Raises UsageError: the drive cannot be read.
     """
     try:
-        if not (os.path.isdir(drive) or host_plan.is_formatted(drive)):
+        if not (os.path.isdir(drive) or host_plan.is_formatted(machine, drive)):
             return None
     except (SheepError, OSError) as error:
         raise UsageError(f"cannot read {drive}: {error}") from error
-    with opened(drive) as directory:
+    with opened(machine, drive) as directory:
         try:
             return superblock.read(ReadOnlyDisk(directory))
         except SheepError as error:
             raise UsageError(f"cannot read {drive}: {error}") from error
 
 
-def has_data_of(drive: Path, node: NodeRecord) -> bool:
+def has_data_of(machine: Machine, drive: Path, node: NodeRecord) -> bool:
     """Return whether a device or a directory can be read, and has this node's superblock."""
     with suppress(UsageError):
-        return (found := content_of(drive)) is not None and found.uuid == node.uuid
+        return (found := content_of(machine, drive)) is not None and found.uuid == node.uuid
     return False
 
 
 @contextmanager
-def opened(drive: Path) -> Iterator[Path]:
+def opened(machine: Machine, drive: Path) -> Iterator[Path]:
     """Yield a directory in which to read the files of a device or a directory.
 
     Raises SheepError: the drive cannot be unlocked, mounted or read.
@@ -69,39 +68,41 @@ def opened(drive: Path) -> Iterator[Path]:
         with ExitStack() as stack:
             if os.path.isdir(drive):
                 yield drive
-            elif host_plan.header_of(drive):
-                mapping = stack.enter_context(encrypted_drives.unlocked(drive))
-                yield stack.enter_context(_mounted(mapping))
+            elif host_plan.header_of(machine, drive):
+                mapping = stack.enter_context(encrypted_drives.unlocked(machine, drive))
+                yield stack.enter_context(_mounted(machine, mapping))
             else:
-                yield stack.enter_context(_mounted(drive))
+                yield stack.enter_context(_mounted(machine, drive))
     except OSError as error:
         raise UsageError(f"cannot read {drive}: {error}") from error
 
 
 @contextmanager
-def _mounted(device: Path) -> Iterator[Path]:
+def _mounted(machine: Machine, device: Path) -> Iterator[Path]:
     # Not a TemporaryDirectory: if the unmount failed, its cleanup would delete the drive's files.
-    directory = Path(tempfile.mkdtemp(prefix=TEMPORARY_MOUNTS.name, dir=TEMPORARY_MOUNTS.parent))
+    directory = Path(
+        tempfile.mkdtemp(prefix=machine.temporary_mounts.name, dir=machine.temporary_mounts.parent)
+    )
     try:
-        _mount(device, directory)
+        _mount(machine, device, directory)
         yield directory
     finally:
-        host_plan.unmount(directory)
+        host_plan.unmount(machine, directory)
         directory.rmdir()
 
 
-def _mount(device: Path, directory: Path) -> None:
+def _mount(machine: Machine, device: Path, directory: Path) -> None:
     with suppress(TerminalError):
-        run("mount", "-o", "ro", device, directory)
+        machine.run("mount", "-o", "ro", device, directory)
         return
     try:
         # Linux refuses a read-only mount of a file system that is mounted for writing.
-        run("mount", device, directory)
+        machine.run("mount", device, directory)
     except TerminalError as error:
         raise UsageError(f"cannot read {device}: {error}") from error
 
 
-def node_on(drive: Path, cluster: str) -> int | None:
+def node_on(machine: Machine, drive: Path, cluster: str) -> int | None:
     """Return the node whose data is on a drive; None if the drive is unused.
 
     Args:
@@ -110,10 +111,12 @@ def node_on(drive: Path, cluster: str) -> int | None:
     Raises:
         UsageError: the drive has another cluster's data, or cannot be read.
     """
-    found = content_of(drive)
+    found = content_of(machine, drive)
     if found and found.cluster != cluster:
         # Whoever types `cluster init` after a reinstall most likely wants this data back.
-        otherwise = _how_to_erase(drive) if cluster else f"To give its data up, see {_START_OVER}"
+        otherwise = (
+            _how_to_erase(machine, drive) if cluster else f"To give its data up, see {_START_OVER}"
+        )
         raise UsageError(
             f"{drive} has data of another sheepfs cluster: node {found.node} of {found.cluster}. If"
             " that cluster still runs, join it: `sheepctl cluster token` there prints the command."
@@ -123,8 +126,8 @@ def node_on(drive: Path, cluster: str) -> int | None:
     return found.node if found else None
 
 
-def _how_to_erase(drive: Path) -> str:
-    if os.path.isdir(drive) and (others := node_files.other_entries(drive)):
+def _how_to_erase(machine: Machine, drive: Path) -> str:
+    if os.path.isdir(drive) and (others := node_files.other_entries(machine, drive)):
         return f"It also has other files, such as {others[0].name}: use another directory"
     line = f"rm -r {quoted(drive)}/*" if os.path.isdir(drive) else f"wipefs --all {quoted(drive)}"
     return f"If nothing on it is needed, erase it: {line}"
@@ -140,25 +143,27 @@ def erasure_warning(drive: Path, node: int | None, removed: Collection[int]) -> 
     )
 
 
-def plan_erasure(drive: Path) -> Plan:
+def plan_erasure(machine: Machine, drive: Path) -> Plan:
     """Return what `erase` would delete on a drive that has a node, and what it would keep."""
     path = Path(os.path.realpath(drive))
     what, size_bytes, kept = "the files of a node that cannot be read", 0, []
     node = 0
-    with suppress(SheepError), opened(drive) as directory:
-        size_bytes = node_files.own_bytes(directory)
+    with suppress(SheepError), opened(machine, drive) as directory:
+        size_bytes = node_files.own_bytes(machine, directory)
         top = directory.resolve()
-        kept = [str(each.relative_to(top)) for each in node_files.other_entries(directory)]
-        found = content_of(directory)
+        kept = [str(each.relative_to(top)) for each in node_files.other_entries(machine, directory)]
+        found = content_of(machine, directory)
         what = f"the files of node {found.node}" if found and found.node else "an unused store"
         # `leave` marks a drive only after a proof.
         if found and not (directory / node_files.RELEASED).exists():
             node = found.node or 0
     notes = [f"Other files in {path} are kept: {some_of(kept)}."] if kept else []
-    return Plan(erases=[replace(erasure_on(path, what, size_bytes), node=node)], notes=notes)
+    return Plan(
+        erases=[replace(erasure_on(machine, path, what, size_bytes), node=node)], notes=notes
+    )
 
 
-def erase(place: Path) -> None:
+def erase(machine: Machine, place: Path) -> None:
     """Delete a node's files in a data directory, if it has a superblock. Raises TerminalError."""
     if not host_plan.has_node(place):
         return
@@ -167,7 +172,7 @@ def erase(place: Path) -> None:
             os.close(ReadOnlyDisk(place).lock(superblock.LOCK))
         last = (superblock.NAME, node_files.RELEASED)
         top = place.resolve()
-        entries = node_files.own_entries(place)
+        entries = node_files.own_entries(machine, place)
         node_files.delete(each for each in entries if each.parent != top or each.name not in last)
         sync(place)
         (place / node_files.RELEASED).unlink(missing_ok=True)

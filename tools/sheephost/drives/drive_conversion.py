@@ -8,20 +8,17 @@ Always holds:
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from pathlib import Path
 from uuid import NAMESPACE_OID, UUID, uuid5
 
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
-from sheepfs.runtime import mountinfo
-from sheephost.devices import devices, encrypted_drives
-from sheephost.drives.drive_content import TEMPORARY_MOUNTS, has_data_of
+from sheephost.devices import encrypted_drives
+from sheephost.drives.drive_content import has_data_of
 from sheephost.machine import config_files
-from sheephost.plan.steps import run
+from sheephost.machine.machine import Machine
 from sheephost.system import host_plan
-from storaged.membership.drive_report import identify_drive
 
 RELEASED_S = 60.0
 """How long programs may keep files open on a drive after it was unmounted."""
@@ -33,17 +30,25 @@ def header_uuid(old: NodeRecord) -> UUID:
     return uuid5(NAMESPACE_OID, f"sheepfs: the encrypted drive of {old.uuid}")
 
 
-def find_device(old: NodeRecord, place: Path | None, *, is_removed: bool) -> Path:
+def find_device(machine: Machine, old: NodeRecord, place: Path | None, *, is_removed: bool) -> Path:
     """Return a node's drive, at any stage of its conversion. Raises SheepError.
 
     Args:
         place: the node's data directory; None if it has none here any more.
     """
-    if is_removed and (device := _resolve(f"UUID={header_uuid(old)}")) and _is_begun(device, old):
+    if (
+        is_removed
+        and (device := _resolve(machine, f"UUID={header_uuid(old)}"))
+        and _is_begun(machine, device, old)
+    ):
         return device
-    if place and (device := _device_at(place)) and _is_plain_drive_of(device, old):
+    if (
+        place
+        and (device := _device_at(machine, place))
+        and _is_plain_drive_of(machine, device, old)
+    ):
         return device
-    if is_removed and _has_lost_its_header(Path(old.device), old):
+    if is_removed and _has_lost_its_header(machine, Path(old.device), old):
         return Path(old.device)
     if is_removed:
         raise UsageError(
@@ -56,58 +61,61 @@ def find_device(old: NodeRecord, place: Path | None, *, is_removed: bool) -> Pat
     )
 
 
-def _device_at(place: Path) -> Path | None:
-    if mount := mountinfo.at(place):
-        return Path(mount.source)
-    rows = config_files.rows(host_plan.FSTAB)
-    return next((_resolve(words[0]) for words in rows if words[1:2] == [str(place)]), None)
+def _device_at(machine: Machine, place: Path) -> Path | None:
+    if sources := [mount.source for mount in machine.mounts() if mount.path == place]:
+        return Path(sources[-1])
+    rows = config_files.rows(machine.fstab)
+    return next((_resolve(machine, words[0]) for words in rows if words[1:2] == [str(place)]), None)
 
 
-def _resolve(source: str) -> Path | None:
+def _resolve(machine: Machine, source: str) -> Path | None:
     with suppress(TerminalError):
-        return Path(run("findfs", source).strip())
+        return Path(machine.run("findfs", source).strip())
     return None
 
 
-def _is_begun(device: Path, old: NodeRecord) -> bool:
-    header = host_plan.header_of(device)
+def _is_begun(machine: Machine, device: Path, old: NodeRecord) -> bool:
+    header = host_plan.header_of(machine, device)
     return header is not None and header.uuid == str(header_uuid(old))
 
 
-def _is_plain_drive_of(device: Path, old: NodeRecord) -> bool:
-    is_plain = host_plan.is_formatted(device) and not host_plan.header_of(device)
-    return is_plain and has_data_of(device, old)
+def _is_plain_drive_of(machine: Machine, device: Path, old: NodeRecord) -> bool:
+    is_plain = host_plan.is_formatted(machine, device) and not host_plan.header_of(machine, device)
+    return is_plain and has_data_of(machine, device, old)
 
 
-def _has_lost_its_header(device: Path, old: NodeRecord) -> bool:
+def _has_lost_its_header(machine: Machine, device: Path, old: NodeRecord) -> bool:
     """cryptsetup clears a device before it writes a header, and the power may fail in between."""
-    if not (old.serial and host_plan.needs_format(device)):
+    if not (old.serial and host_plan.needs_format(machine, device)):
         return False
-    return identify_drive(device).get("serial") == old.serial
+    return machine.identify_drive(device).get("serial") == old.serial
 
 
-def other_mounts(device: Path, place: Path | None) -> list[Path]:
+def other_mounts(machine: Machine, device: Path, place: Path | None) -> list[Path]:
     """Return where somebody else has mounted a drive."""
-    paths = _mount_points(device)
-    return [path for path in paths if path != place and not path.match(f"{TEMPORARY_MOUNTS}*")]
+    paths = _mount_points(machine, device)
+    return [
+        path for path in paths if path != place and not path.match(f"{machine.temporary_mounts}*")
+    ]
 
 
-def _mount_points(device: Path) -> list[Path]:
-    return [mount.path for mount in mountinfo.read() if mount.device == device.stat().st_rdev]
+def _mount_points(machine: Machine, device: Path) -> list[Path]:
+    number = machine.device_number(device)
+    return [mount.path for mount in machine.mounts() if mount.device == number]
 
 
-def give_up_file_system(device: Path, old: NodeRecord) -> None:
+def give_up_file_system(machine: Machine, device: Path, old: NodeRecord) -> None:
     """Unmount a removed node's drive, and give it an unfinished header. Raises SheepError."""
-    if not (_is_plain_drive_of(device, old) or _has_lost_its_header(device, old)):
+    if not (_is_plain_drive_of(machine, device, old) or _has_lost_its_header(machine, device, old)):
         raise UsageError(f"{device} has other content than the plan showed, and is left alone")
-    for path in _mount_points(device):
-        host_plan.unmount(path)
-    deadline = time.monotonic() + RELEASED_S
-    while devices.is_busy(device):
-        if time.monotonic() > deadline:
+    for path in _mount_points(machine, device):
+        host_plan.unmount(machine, path)
+    deadline = machine.clock() + RELEASED_S
+    while machine.is_busy(device):
+        if machine.clock() > deadline:
             raise TerminalError(
                 f"{device} is unmounted, but a program or container still has files open on it."
                 " End that, and run this command again"
             )
-        time.sleep(_POLL_S)
-    encrypted_drives.begin(device, str(header_uuid(old)))
+        machine.sleep(_POLL_S)
+    encrypted_drives.begin(machine, device, str(header_uuid(old)))

@@ -16,9 +16,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from sheepctl.output import say
 from sheepfs.admin.backup.targets.store import in_thread
-from sheepfs.admin.base.session import Session, Where, open_session
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
@@ -27,10 +26,12 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.older_programs import name_some
 from sheepfs.metadata.secret_records import NoKeyError
 from sheepfs.metadata.transactions import Draft
+from sheepfs.runtime.feedback import note
 from sheephost.devices import crypttab, drive_keys, encrypted_drives, luks
 from sheephost.devices.drive_keys import Keyring
 from sheephost.drives import boot_unlock
 from sheephost.drives.boot_unlock import StaysLockedError
+from sheephost.machine.machine import Machine
 from sheephost.plan.chores import outcome_of
 from sheephost.system import host_plan
 from sheephost.system.known_cluster import removed_nodes
@@ -98,16 +99,16 @@ class _UnreadableError(TerminalError):
     """A drive's mapping is open, but the drive itself is gone or does not answer."""
 
 
-async def read_encryption(session: Session, drive: Path | None) -> Encryption:
+async def read_encryption(machine: Machine, session: Session, drive: Path | None) -> Encryption:
     """Read the setting, and let this process open the cluster's drives. Changes no setting."""
     setting = await ENCRYPTION.get(session)
-    if not (setting.is_used or (drive and host_plan.header_of(drive))):
+    if not (setting.is_used or (drive and host_plan.header_of(machine, drive))):
         return Encryption()
     try:
         keyring = await _keyring(session, setting)
     except (NoKeyError, UsageError) as error:  # A drive that has its key file here still opens.
         return Encryption(setting.required, problem=str(error))
-    drive_keys.offer([keyring.current, *keyring.known.values()])
+    drive_keys.offer(machine, [keyring.current, *keyring.known.values()])
     return Encryption(setting.required, keyring)
 
 
@@ -166,15 +167,15 @@ async def note_key(
     return await session.catalog.records.commit(decide)
 
 
-async def seal_drives(session: Session) -> dict[int, str]:
+async def seal_drives(machine: Machine, session: Session) -> dict[int, str]:
     """Seal the keys of this host's drives with the current cluster key. Raises SheepError.
 
     Returns the nodes whose drives have failed at that, each with the reason.
     """
     if not session.catalog.secrets.may_hold_key:
         return {}
-    setting, here = await ENCRYPTION.get(session), luks.open_devices()
-    if not (setting.is_used or (here and drive_keys.KEYS.exists())):
+    setting, here = await ENCRYPTION.get(session), luks.open_devices(machine)
+    if not (setting.is_used or (here and machine.drive_keys.exists())):
         return {}
     keyring = await _keyring(session, await note_key(session))
     places, removed = await session.catalog.places.all(), await removed_nodes(session)
@@ -184,7 +185,7 @@ async def seal_drives(session: Session) -> dict[int, str]:
         is_unmanaged = setting.drives.get(place.encryption) == UNMANAGED
         if is_unmanaged and not here[place.encryption].exists():
             continue  # The daily upkeep's sandbox hides the drives until one of them is sealed.
-        outcome = await _on_drive(_seal, here[place.encryption], place, keyring, setting)
+        outcome = await _on_drive(_seal, machine, here[place.encryption], place, keyring, setting)
         if isinstance(outcome, SheepError):
             if not await _is_dead(session, place, outcome):
                 sealed[place.encryption], failures[place.id] = "", str(outcome)
@@ -195,25 +196,27 @@ async def seal_drives(session: Session) -> dict[int, str]:
     return failures
 
 
-async def check_boot(session: Session) -> BootCheck:
+async def check_boot(machine: Machine, session: Session) -> BootCheck:
     """Prove that the next boot unlocks this host's drives, mend them, and tell health the rest.
 
     Raises SheepError.
     """
-    check, here = BootCheck(), luks.open_devices()
+    check, here = BootCheck(), luks.open_devices(machine)
     if not (here and session.catalog.secrets.may_hold_key):
         return check
     setting = await ENCRYPTION.get(session)
     if not setting.is_used:
         return check
-    await read_encryption(session, None)  # With the cluster key, a lost key file is made anew.
+    await read_encryption(
+        machine, session, None
+    )  # With the cluster key, a lost key file is made anew.
     removed = await removed_nodes(session)
     verdicts: dict[str, StaysLockedError | None] = {}
     for place in await session.catalog.places.all():
         if place.id in removed:
             verdicts.setdefault(place.encryption, None)
         elif place.encryption in here and setting.drives.get(place.encryption) != UNMANAGED:
-            outcome = await _on_drive(_keep_unlockable, here[place.encryption], place)
+            outcome = await _on_drive(_keep_unlockable, machine, here[place.encryption], place)
             if isinstance(outcome, SheepError) and await _is_dead(session, place, outcome):
                 continue
             if isinstance(outcome, _UnreadableError) and here[place.encryption].exists():
@@ -242,11 +245,11 @@ async def _runs(session: Session, node: int) -> bool:
     return await session.store.get(session.keys.alive_node(node)) is not None
 
 
-def _header_of(device: Path, place: NodeRecord) -> luks.Header:
+def _header_of(machine: Machine, device: Path, place: NodeRecord) -> luks.Header:
     if not device.exists():
         raise _UnreadableError(f"{device} is out of reach: run `sheepctl host upkeep` as root")
     try:
-        header = luks.read_header(device)
+        header = luks.read_header(machine, device)
     except TerminalError as error:
         raise _UnreadableError(str(error)) from error
     if header.uuid.replace("-", "") != place.encryption:
@@ -254,29 +257,31 @@ def _header_of(device: Path, place: NodeRecord) -> luks.Header:
     return header
 
 
-def _seal(device: Path, place: NodeRecord, keyring: Keyring, setting: EncryptionRecord) -> str:
+def _seal(
+    machine: Machine, device: Path, place: NodeRecord, keyring: Keyring, setting: EncryptionRecord
+) -> str:
     """Return what `EncryptionRecord.drives` is to say of a drive; empty for nothing."""
     adopts = setting.required
     if place.mount_point != place.directory:  # Such as the system's own drive.
         return UNMANAGED if adopts else ""
-    header = _header_of(device, place)
+    header = _header_of(machine, device, place)
     if not encrypted_drives.is_ours(header):
-        line = crypttab.line_of(header.uuid)
+        line = crypttab.line_of(machine, header.uuid)
         if not (adopts and line and line.key_file):
             return UNMANAGED if adopts else ""
     restoring_key = setting.drive_copies.get(str(place.id), keyring.current.id)
-    drive_keys.seal(device, keyring, keeps_retired=restoring_key != keyring.current.id)
-    encrypted_drives.give_upkeep_access()
+    drive_keys.seal(machine, device, keyring, keeps_retired=restoring_key != keyring.current.id)
+    encrypted_drives.give_upkeep_access(machine)
     return keyring.current.id
 
 
-def _keep_unlockable(device: Path, place: NodeRecord) -> str:
+def _keep_unlockable(machine: Machine, device: Path, place: NodeRecord) -> str:
     if place.mount_point != place.directory:
         return ""
-    header = _header_of(device, place)
+    header = _header_of(machine, device, place)
     if not encrypted_drives.is_ours(header):
         return ""
-    return boot_unlock.keep_unlockable(device, header, place.id)
+    return boot_unlock.keep_unlockable(machine, device, header, place.id)
 
 
 async def _record_boot(session: Session, verdicts: Mapping[str, StaysLockedError | None]) -> None:
@@ -312,20 +317,20 @@ def describe_failures(failures: Mapping[int, str]) -> list[str]:
     return [f"the key of node {n}'s drive is not sealed: {why}" for n, why in failures.items()]
 
 
-async def try_to_seal(session: Session) -> None:
+async def try_to_seal(machine: Machine, session: Session) -> None:
     """`seal_drives` and `check_boot`, after a command's own work. Health reports what is left."""
     try:
-        lines = describe_failures(await seal_drives(session))
-        boot = await check_boot(session)
+        lines = describe_failures(await seal_drives(machine, session))
+        boot = await check_boot(machine, session)
         lines += [*boot.notes, *boot.problems]
     except SheepError as error:
         lines = [f"the drives' keys are not sealed until `sheepctl host upkeep` runs: {error}"]
     for line in lines:
-        say(line)
+        note(line)
 
 
-async def seal_after_setup(where: Where) -> None:
+async def seal_after_setup(machine: Machine, where: Where) -> None:
     """Like `try_to_seal`. It does not connect unless this host has an encrypted drive."""
-    if luks.open_devices():
-        async with open_session(where) as session:
-            await try_to_seal(session)
+    if luks.open_devices(machine):
+        async with machine.open_session(where) as session:
+            await try_to_seal(machine, session)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import socket
-from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -17,32 +15,21 @@ from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import NodeRecord
 from sheepfs.runtime.host_settings import read_file
 from sheepfs.runtime.service import DEFAULT_CLUSTER, DEFAULT_ETCD
-from sheephost.devices import devices
 from sheephost.machine import config_files
-from sheephost.plan.guard import Plan, get_consent
-from sheephost.plan.steps import Step, carry_out, exclusively, run, sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
+from sheephost.plan.steps import Step
 from sheephost.system import departure, host_plan
 
-SETTINGS = Path("/etc/default")
-ENABLED = Path("/etc/systemd/system")
 FIRST_PORT = 7000
 _PREFIX = "sheepfs-storaged-"
 _OPTIONS = "STORAGED_OPTIONS"
 _PLACING = ("--listen", "--advertise", "--zone", "--rack")
 
 
-def add_disk(disk: Path, *, dry_run: bool) -> None:
-    """Add a block device or an empty directory. Raises SheepError; a retry resumes."""
-    with exclusively():
-        erases = [devices.formatting(disk)] if host_plan.needs_format(disk) else []
-        plan = Plan(list(disk_steps(disk)), erases)
-        get_consent(Namespace(dry_run=dry_run), plan)
-        carry_out(plan.steps, dry_run=dry_run)
-
-
-def refuse_other_cluster(etcd: str, cluster: str) -> None:
+def refuse_other_cluster(machine: Machine, etcd: str, cluster: str) -> None:
     """Raise UsageError if a daemon of this host would not join this cluster."""
-    file = SETTINGS / "sheepfs"
+    file = machine.settings_file
     its_etcd = _setting(file, "SHEEPFS_ETCD") or DEFAULT_ETCD
     its_cluster = _setting(file, "SHEEPFS_CLUSTER") or DEFAULT_CLUSTER
     if (its_etcd, its_cluster) != (etcd, cluster):
@@ -52,98 +39,104 @@ def refuse_other_cluster(etcd: str, cluster: str) -> None:
         )
 
 
-def disk_steps(disk: Path, device_class: str = "", preferred: Path | None = None) -> Iterator[Step]:
+def disk_steps(
+    machine: Machine, disk: Path, device_class: str = "", preferred: Path | None = None
+) -> Iterator[Step]:
     """Yield the steps that add a block device or an empty directory. Raises UsageError.
 
     `preferred` is the drive's former data directory, where its daemon keeps its port.
     """
-    place = place_for(disk, preferred)
-    settings = settings_of(place)
-    *use, start = host_plan.storage_steps(disk, place)
+    place = place_for(machine, disk, preferred)
+    settings = settings_of(machine, place)
+    *use, start = host_plan.storage_steps(machine, disk, place)
     if not all(step.is_done() for step in use):
-        host_plan.check_disk(disk, place)
+        host_plan.check_disk(machine, disk, place)
     yield from use
     # The first disk's daemon has the default port, unless one with another name came before it.
-    has_others = _enabled() or set(settings_files()) - {settings}
-    needs_port = place != host_plan.DISK or (has_others and place.name not in _enabled())
-    if needs_port and not (place == preferred and _is_default_port_free(place)):
+    has_others = _enabled(machine) or set(settings_files(machine)) - {settings}
+    needs_port = place != machine.first_place or (
+        has_others and place.name not in _enabled(machine)
+    )
+    if needs_port and not (place == preferred and _is_default_port_free(machine, place)):
         yield Step(
             f"its port in {settings}",
-            lambda: _give_port(settings),
+            lambda: _give_port(machine, settings),
             lambda: "--listen" in _options(settings),
         )
     if device_class:
-        yield set_class(place, device_class)
+        yield set_class(machine, place, device_class)
     yield start
 
 
-def set_class(place: Path, device_class: str) -> Step:
+def set_class(machine: Machine, place: Path, device_class: str) -> Step:
     """Return the step that gives the daemon of a data directory a class, from its next start."""
-    settings = settings_of(place)
+    settings = settings_of(machine, place)
     return Step(
         f"its class {device_class} in {settings}",
-        lambda: _give_class(settings, device_class),
-        lambda: class_of(place) == device_class,
+        lambda: _give_class(machine, settings, device_class),
+        lambda: class_of(machine, place) == device_class,
     )
 
 
-def class_of(place: Path) -> str:
+def class_of(machine: Machine, place: Path) -> str:
     """Return the class that `set_class` has given; empty if it has not."""
-    found = re.search(r"--class (ssd|hdd)$", _setting(settings_of(place), _OPTIONS))
+    found = re.search(r"--class (ssd|hdd)$", _setting(settings_of(machine, place), _OPTIONS))
     return found[1] if found else ""
 
 
-def repeat_failed_export() -> None:
+def repeat_failed_export(machine: Machine) -> None:
     """Let an export that found no working drive try a new one. Else health waits for the timer."""
     unit = "sheepfs-export.service"
     with suppress(TerminalError):
         # One that still runs may hang on the old drive, and does not know the new one.
-        if unit in run("systemctl", "list-units", "--plain", "--state=failed,activating", unit):
-            run("systemctl", "restart", "--no-block", unit)
+        if unit in machine.run(
+            "systemctl", "list-units", "--plain", "--state=failed,activating", unit
+        ):
+            machine.run("systemctl", "restart", "--no-block", unit)
 
 
-def stop_daemon(place: Path) -> Step:
+def stop_daemon(machine: Machine, place: Path) -> Step:
     """Return the step that ends the daemon of a data directory for good."""
     unit = f"{host_plan.unit_of(place)}.service"
     return Step(
         f"stop and disable {unit}",
-        lambda: run("systemctl", "disable", "--now", unit),
-        lambda: not departure.services(unit),
+        lambda: machine.run("systemctl", "disable", "--now", unit),
+        lambda: not departure.services(machine, unit),
     )
 
 
-def release_place(place: Path, *, keeps_settings: bool = False) -> Step:
+def release_place(machine: Machine, place: Path, *, keeps_settings: bool = False) -> Step:
     """Return the step that frees the data directory of a stopped daemon. It erases nothing."""
     what = f"remove {place}, with its mount and its settings"
-    return Step(what, lambda: _release(place, keeps_settings))
+    return Step(what, lambda: _release(machine, place, keeps_settings))
 
 
-def _release(place: Path, keeps_settings: bool) -> None:
+def _release(machine: Machine, place: Path, keeps_settings: bool) -> None:
     # A pattern, because the unit may not be loaded.
-    run("systemctl", "reset-failed", f"{host_plan.unit_of(place)}.service*")
+    machine.run("systemctl", "reset-failed", f"{host_plan.unit_of(place)}.service*")
     if not keeps_settings:
-        _drop_settings(settings_of(place))
-    host_plan.unmount(place)
-    host_plan.unlist(place)
+        _drop_settings(machine, settings_of(machine, place))
+    host_plan.unmount(machine, place)
+    host_plan.unlist(machine, place)
     if place.is_symlink():
         place.unlink()
     with suppress(OSError):  # It is gone, or has files that are not a node's.
         place.rmdir()
-    sync(place.parent, SETTINGS)
+    sync(place.parent, machine.settings_dir)
 
 
-def _drop_settings(settings: Path) -> None:
+def _drop_settings(machine: Machine, settings: Path) -> None:
     """Delete a daemon's settings. The last daemon leaves its zone and address for the next one."""
     placing = " ".join(f"{name} {shlex.quote(value)}" for name, value in _options(settings).items())
-    if placing and not _enabled():
+    if placing and not _enabled(machine):
         config_files.save(settings, f"{_OPTIONS}={placing}\n")
     else:
         settings.unlink(missing_ok=True)
 
 
-def settings_of(place: Path) -> Path:
+def settings_of(machine: Machine, place: Path) -> Path:
     """Return the settings file of a data directory's daemon."""
-    return SETTINGS / f"{_PREFIX}{place.name}"
+    return machine.settings_dir / f"{_PREFIX}{place.name}"
 
 
 def listen_address(settings: Path) -> str:
@@ -151,12 +144,12 @@ def listen_address(settings: Path) -> str:
     return _options(settings).get("--listen", "")
 
 
-def note_replacement(place: Path, old: int) -> Step:
+def note_replacement(machine: Machine, place: Path, old: int) -> Step:
     """Return the step that records which node a drive replaces.
 
     A later `drive replace` can then tell its own unfinished work from a mistyped device.
     """
-    settings, line = settings_of(place), f"# This drive replaces node {old}."
+    settings, line = settings_of(machine, place), f"# This drive replaces node {old}."
     read = partial(config_files.read, settings)
     return Step(
         f"note that it replaces node {old}",
@@ -165,79 +158,84 @@ def note_replacement(place: Path, old: int) -> Step:
     )
 
 
-def is_enabled(place: Path) -> bool:
+def is_enabled(machine: Machine, place: Path) -> bool:
     """Return whether the daemon of a data directory starts when this host boots."""
-    return place.name in _enabled()
+    return place.name in _enabled(machine)
 
 
-def settings_files() -> list[Path]:
+def settings_files(machine: Machine) -> list[Path]:
     """Return the settings files of this host's storage daemons."""
-    return sorted(SETTINGS.glob(f"{_PREFIX}*"))
+    return sorted(machine.settings_dir.glob(f"{_PREFIX}*"))
 
 
-def all_places() -> list[Path]:
+def all_places(machine: Machine) -> list[Path]:
     """Return this host's data directories, including those whose drives are missing."""
-    parent = host_plan.DISK.parent
-    named = {parent / name for name in _enabled()}
-    seen = {*parent.glob("*"), *(p for p in host_plan.listed_places(parent) if p.parent == parent)}
+    parent = machine.first_place.parent
+    named = {parent / name for name in _enabled(machine)}
+    seen = {
+        *parent.glob("*"),
+        *(p for p in host_plan.listed_places(machine, parent) if p.parent == parent),
+    }
     ours = {p for p in seen - named if re.fullmatch(r"disk\d+", p.name) or host_plan.has_node(p)}
     return sorted(named | ours)
 
 
-def place_of(node: NodeRecord) -> Path | None:
+def place_of(machine: Machine, node: NodeRecord) -> Path | None:
     """Return the data directory of a node of this host; None if it ran outside of our units."""
     if instance := re.fullmatch(r"sheepfs-storaged@(\w[\w.-]*)\.service", node.unit):
-        return host_plan.DISK.parent / instance[1]
-    return next((p for p in all_places() if os.path.realpath(p) == node.directory), None)
+        return machine.first_place.parent / instance[1]
+    return next((p for p in all_places(machine) if os.path.realpath(p) == node.directory), None)
 
 
-def has_drives() -> bool:
+def has_drives(machine: Machine) -> bool:
     """Return whether any storage daemon starts when this host boots."""
-    return bool(_enabled())
+    return bool(_enabled(machine))
 
 
-def place_for(disk: Path, preferred: Path | None = None) -> Path:
+def place_for(machine: Machine, disk: Path, preferred: Path | None = None) -> Path:
     """Return the data directory for a disk: where it is already, or else the first free one.
 
     `preferred` is tried before the others.
     """
-    parent = host_plan.DISK.parent
-    listed = host_plan.listed_places(disk)
+    parent = machine.first_place.parent
+    listed = host_plan.listed_places(machine, disk)
     for place in sorted(parent.glob("*")):
-        if place == disk.absolute() or host_plan.is_used(disk, place) or listed.get(place):
+        if place == disk.absolute() or host_plan.is_used(machine, disk, place) or listed.get(place):
             return place
     numbered = (parent / f"disk{number}" for number in count(1))
     places = chain([preferred] if preferred else [], numbered)
-    return next(place for place in places if place not in listed and _is_free(place))
+    return next(place for place in places if place not in listed and _is_free(machine, place))
 
 
-def _is_free(place: Path) -> bool:
+def _is_free(machine: Machine, place: Path) -> bool:
     """Return False also for the empty mount point of a disk that is away."""
-    if place.name in _enabled() or host_plan.is_mounted(place):
+    if place.name in _enabled(machine) or host_plan.is_mounted(machine, place):
         return False
     return not (place.is_symlink() or any(place.glob("*")))
 
 
-def _enabled() -> set[str]:
+def _enabled(machine: Machine) -> set[str]:
     """Return the names of the data directories whose daemons start at boot."""
-    links = ENABLED.glob("*.wants/sheepfs-storaged@*.service")
+    links = machine.local_units.glob("*.wants/sheepfs-storaged@*.service")
     return {link.stem.partition("@")[2] for link in links}
 
 
-def _is_default_port_free(place: Path) -> bool:
+def _is_default_port_free(machine: Machine, place: Path) -> bool:
     """Return whether all other daemons of this host have a port in their own settings."""
-    others = (place.with_name(name) for name in _enabled() - {place.name})
-    return all(listen_address(settings_of(other)) for other in others)
+    others = (place.with_name(name) for name in _enabled(machine) - {place.name})
+    return all(listen_address(settings_of(machine, other)) for other in others)
 
 
-def _give_port(settings: Path) -> None:
+def _give_port(machine: Machine, settings: Path) -> None:
     """Give a new daemon a port of its own, and otherwise put it where the others are."""
-    files = (SETTINGS / "sheepfs", *settings_files())
+    files = (machine.settings_file, *settings_files(machine))
     # A daemon's own file overrides the host's.
     others = {name: value for file in files for name, value in _options(file).items()}
     used = " ".join(_setting(file, _OPTIONS) for file in files)
     taken = {int(port) for port in re.findall(r":(\d+)\b", used)}
-    port = next(port for port in count(FIRST_PORT + 1) if port not in taken and _is_unused(port))
+    port = next(
+        port for port in count(FIRST_PORT + 1) if port not in taken and machine.is_port_free(port)
+    )
     addresses = {"--listen": "0.0.0.0:", **others}
     new: dict[str, str] = {
         name: f"{addresses[name].rpartition(':')[0]}:{port}"
@@ -252,8 +250,8 @@ def _give_port(settings: Path) -> None:
     _set_options(settings, line)
 
 
-def _give_class(settings: Path, device_class: str) -> None:
-    options = _setting(settings, _OPTIONS) or _setting(SETTINGS / "sheepfs", _OPTIONS)
+def _give_class(machine: Machine, settings: Path, device_class: str) -> None:
+    options = _setting(settings, _OPTIONS) or _setting(machine.settings_file, _OPTIONS)
     others = re.sub(r"\s*--class[= ]\s*\S+", "", options)
     line = f"{others} --class {device_class}".strip()
     _set_options(settings, line)
@@ -277,11 +275,3 @@ def _setting(file: Path, name: str) -> str:
 def _set_options(file: Path, options: str) -> None:
     text = config_files.with_settings(config_files.read(file), {_OPTIONS: options})
     config_files.save(file, text)
-
-
-def _is_unused(port: int) -> bool:
-    try:
-        socket.create_server(("", port)).close()
-    except OSError:
-        return False
-    return True

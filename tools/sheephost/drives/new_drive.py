@@ -18,13 +18,13 @@ from pathlib import Path
 
 import trio
 
-from sheepctl.output import say
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.text import some_of
 from sheepfs.admin.repair.files import all_files
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import quoted
+from sheepfs.runtime.feedback import note
 from sheepfs.runtime.units import format_size
 from sheephost.devices import devices, encrypted_drives, node_files
 from sheephost.drives import host_disks
@@ -32,11 +32,11 @@ from sheephost.drives.conversion_check import groups_short_of_copies
 from sheephost.drives.drive_content import erase, erasure_warning, node_on, opened, plan_erasure
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, Encryption
 from sheephost.machine import config_files
-from sheephost.plan.guard import Erasure, Plan
+from sheephost.machine.machine import Machine
+from sheephost.plan.plan import Erasure, Plan
 from sheephost.plan.proof import OpenSession, Proof
 from sheephost.plan.steps import Step
 from sheephost.system import host_plan
-from storaged.membership.drive_report import is_encrypted
 
 SMALLEST_BYTES = 64 << 20
 """A node allocates at least this much in advance. Less is a slip, such as a boot partition."""
@@ -53,6 +53,7 @@ _ONLY_SAMPLED = (
 
 
 async def plan_drive(
+    machine: Machine,
     drive: Path,
     place: Path,
     cluster: str,
@@ -73,25 +74,25 @@ async def plan_drive(
     Raises:
         UsageError: the drive will not do.
     """
-    node, undo = node_on(drive, cluster), _Attempt(drive, place).undo
-    if (not node or node in removed) and _must_encrypt(drive, encryption):
-        plan = _plan_new_encrypted(drive, node, encryption)
-        if is_urgent and _looks_blank(drive):
+    node, undo = node_on(machine, drive, cluster), _Attempt(machine, drive, place).undo
+    if (not node or node in removed) and _must_encrypt(machine, drive, encryption):
+        plan = _plan_new_encrypted(machine, drive, node, encryption)
+        if is_urgent and _looks_blank(machine, drive):
             plan = _without_full_check(plan)
         return replace(plan, undo=undo)
     if node in removed:
         return replace(
-            plan_erasure(drive),
-            steps=[Step(f"erase the data of node {node}", partial(erase, place))],
+            plan_erasure(machine, drive),
+            steps=[Step(f"erase the data of node {node}", partial(erase, machine, place))],
             warnings=[erasure_warning(drive, node, removed)],
-            refusals=_other_files(drive),
+            refusals=_other_files(machine, drive),
             undo=undo,
         )
     if node is not None:
         return Plan(undo=undo)
-    if not host_plan.needs_format(drive):
-        return Plan(refusals=_other_files(drive), undo=undo)
-    erasure = devices.formatting(drive)
+    if not host_plan.needs_format(machine, drive):
+        return Plan(refusals=_other_files(machine, drive), undo=undo)
+    erasure = devices.formatting(machine, drive)
     _check_size(erasure, SMALLEST_BYTES)
     # That a device is blank is judged from samples, so a person gets to check its name.
     return Plan(erases=[erasure], asks_at_terminal=True, undo=undo)
@@ -107,9 +108,9 @@ async def lacks_copies(session: Session) -> bool:
     return bool(found.restore or await all_files(session.catalog))
 
 
-def _looks_blank(drive: Path) -> bool:
+def _looks_blank(machine: Machine, drive: Path) -> bool:
     """Return whether a drive is yet to be checked for plain data, and samples show none."""
-    header = host_plan.header_of(drive)
+    header = host_plan.header_of(machine, drive)
     start_bytes = header.data_offset_bytes if header else 0
     return encrypted_drives.may_have_plain_data(header) and devices.looks_blank(drive, start_bytes)
 
@@ -130,50 +131,64 @@ def _check_size(erasure: Erasure, least_bytes: int) -> None:
         )
 
 
-def _must_encrypt(drive: Path, encryption: Encryption) -> bool:
+def _must_encrypt(machine: Machine, drive: Path, encryption: Encryption) -> bool:
     """Return whether a drive needs `encrypted_drives.encrypt` before a new node may use it."""
-    if header := host_plan.header_of(drive):
+    if header := host_plan.header_of(machine, drive):
         return encrypted_drives.is_unfinished(header)
     existing = next(path for path in (drive, *drive.absolute().parents) if path.exists())
-    return encryption.is_required and not is_encrypted(existing)
+    return encryption.is_required and not machine.is_encrypted(existing)
 
 
-def _plan_new_encrypted(drive: Path, node: int | None, encryption: Encryption) -> Plan:
-    if not drive.is_block_device():
+def _plan_new_encrypted(
+    machine: Machine, drive: Path, node: int | None, encryption: Encryption
+) -> Plan:
+    if not machine.is_device(drive):
         raise UsageError(
             f"this cluster encrypts its drives, but {drive} is a directory on a plain file system:"
             " name a whole drive or a partition, such as with --drive /dev/sdb"
         )
-    if host_plan.header_of(drive):
-        return plan_encryption(drive, encryption, "its encryption is unfinished", is_harmless=True)
-    if not host_plan.is_formatted(drive):
-        found = devices.formatting(drive)
-        return plan_encryption(drive, encryption, found.what, is_harmless=found.is_harmless)
-    if devices.is_busy(drive) or any(host_plan.listed_places(drive).values()):
+    if host_plan.header_of(machine, drive):
+        return plan_encryption(
+            machine, drive, encryption, "its encryption is unfinished", is_harmless=True
+        )
+    if not host_plan.is_formatted(machine, drive):
+        found = devices.formatting(machine, drive)
+        return plan_encryption(
+            machine, drive, encryption, found.what, is_harmless=found.is_harmless
+        )
+    if machine.is_busy(drive) or any(host_plan.listed_places(machine, drive).values()):
         raise UsageError(
             f"this cluster encrypts its drives, but {drive} is plain and still set up here. Release"
             f" it first: `sheepctl drive remove {quoted(drive)}`, or `sheepctl host reset` on a"
             " host that is in no cluster"
         )
     what = f"the old data of node {node}, which was removed" if node else "a plain file system"
-    return plan_encryption(drive, encryption, what, node=node or 0)
+    return plan_encryption(machine, drive, encryption, what, node=node or 0)
 
 
 def plan_encryption(
-    drive: Path, encryption: Encryption, what: str, *, is_harmless: bool = False, node: int = 0
+    machine: Machine,
+    drive: Path,
+    encryption: Encryption,
+    what: str,
+    *,
+    is_harmless: bool = False,
+    node: int = 0,
 ) -> Plan:
     """Return what encrypting a device erases, without steps. Raises SheepError.
 
     `what`, `is_harmless` and `node` describe its content, as in `Erasure`.
     """
-    encrypted_drives.check_host()
-    erasure = replace(devices.formatting(drive), what=what, is_harmless=is_harmless, node=node)
+    encrypted_drives.check_host(machine)
+    erasure = replace(
+        devices.formatting(machine, drive), what=what, is_harmless=is_harmless, node=node
+    )
     _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
     note = "It will be encrypted."
-    if encrypted_drives.may_have_plain_data(host_plan.header_of(drive)):
+    if encrypted_drives.may_have_plain_data(host_plan.header_of(machine, drive)):
         note = _CHECKED_WHOLE
     notes = [note, *unsaved_key_warning(encryption)]
-    refusals = _other_files(drive) if host_plan.is_formatted(drive) else []
+    refusals = _other_files(machine, drive) if host_plan.is_formatted(machine, drive) else []
     refusals += [f"no drive can be encrypted: {encryption.problem}"] if encryption.problem else []
     return Plan(erases=[erasure], notes=notes, refusals=refusals, asks_at_terminal=True)
 
@@ -192,17 +207,24 @@ def prove_unneeded(plan: Plan, session: Session | OpenSession, advice: str) -> l
     return [Proof(session, nodes, "reuse", advice).step] if nodes else []
 
 
-def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
+def before_mount(machine: Machine, drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
     """Return the step that encrypts a drive, if its plan from `plan_drive` calls for that."""
-    if not (any(each.is_format for each in plan.erases) and _must_encrypt(drive, encryption)):
+    if not (
+        any(each.is_format for each in plan.erases) and _must_encrypt(machine, drive, encryption)
+    ):
         return []
 
     def encrypt() -> None:
-        header = host_plan.header_of(drive)
-        if not (header or host_plan.needs_format(drive) or host_plan.is_formatted(drive)):
+        header = host_plan.header_of(machine, drive)
+        if not (
+            header
+            or host_plan.needs_format(machine, drive)
+            or host_plan.is_formatted(machine, drive)
+        ):
             raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
         is_sampled = any(each.is_only_sampled for each in plan.erases)
         encrypted_drives.encrypt(
+            machine,
             drive,
             header,
             encryption.keyring,
@@ -213,12 +235,12 @@ def before_mount(drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
     return [Step(f"encrypt {drive}", partial(trio.to_thread.run_sync, encrypt))]
 
 
-def _other_files(drive: Path) -> list[str]:
+def _other_files(machine: Machine, drive: Path) -> list[str]:
     """Return a refusal if a drive has files beside which no new node would start."""
     if not drive.exists():
         return []
-    with opened(drive) as directory:
-        names = [path.name for path in node_files.other_entries(directory)]
+    with opened(machine, drive) as directory:
+        names = [path.name for path in node_files.other_entries(machine, directory)]
     if not names:
         return []
     return [f"{drive} has other files ({some_of(names)}): move them away, or use another drive"]
@@ -227,33 +249,38 @@ def _other_files(drive: Path) -> list[str]:
 class _Attempt:
     """How a data directory is before a drive is put there, so that a failure can be undone."""
 
-    def __init__(self, drive: Path, place: Path) -> None:
+    def __init__(self, machine: Machine, drive: Path, place: Path) -> None:
+        self._machine = machine
         self._drive, self._place = drive, place
-        settings = host_disks.settings_of(place)
+        settings = host_disks.settings_of(machine, place)
         self._settings = config_files.read(settings) if settings.exists() else None
         self._directory = drive.stat() if drive.is_dir() else None
         self._was_empty = drive.is_dir() and set(os.listdir(drive)) <= {"lost+found"}
-        self._was_enabled = host_disks.is_enabled(place)
-        is_listed = place in host_plan.listed_places(place)
-        self._was_prepared = is_listed or host_plan.is_mounted(place) or place.is_symlink()
+        self._was_enabled = host_disks.is_enabled(machine, place)
+        is_listed = place in host_plan.listed_places(machine, place)
+        self._was_prepared = is_listed or host_plan.is_mounted(machine, place) or place.is_symlink()
 
     def undo(self) -> None:
         """Bring that state back. Raises SheepError or OSError."""
         drive, place = self._drive, self._place
-        if self._was_enabled or not os.path.lexists(place) or host_plan.is_running(place):
+        if (
+            self._was_enabled
+            or not os.path.lexists(place)
+            or host_plan.is_running(self._machine, place)
+        ):
             return  # This attempt has left no broken node.
-        if not (stop := host_disks.stop_daemon(place)).is_done():
+        if not (stop := host_disks.stop_daemon(self._machine, place)).is_done():
             stop.do()
         if self._was_empty and not host_plan.has_node(drive):
-            node_files.delete(node_files.own_entries(drive))
+            node_files.delete(node_files.own_entries(self._machine, drive))
         if self._directory:
             os.chown(drive, self._directory.st_uid, self._directory.st_gid)
         if not self._was_prepared:
-            host_disks.release_place(place, keeps_settings=True).do()
+            host_disks.release_place(self._machine, place, keeps_settings=True).do()
         if self._settings is None:
-            host_disks.settings_of(place).unlink(missing_ok=True)
+            host_disks.settings_of(self._machine, place).unlink(missing_ok=True)
         else:
-            config_files.save(host_disks.settings_of(place), self._settings)
-        say(f"the attempt is undone: this host does not use {drive}")
+            config_files.save(host_disks.settings_of(self._machine, place), self._settings)
+        note(f"the attempt is undone: this host does not use {drive}")
         if self._was_prepared:
-            say(f"{place} was there before. To take it away: sheepctl drive remove {place}")
+            note(f"{place} was there before. To take it away: sheepctl drive remove {place}")

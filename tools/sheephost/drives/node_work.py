@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection
 from pathlib import Path
 
 from sheepfs.admin.base.session import Session
 from sheephost.drives.drive_conversion import header_uuid
+from sheephost.machine.machine import Machine
 from sheephost.plan.unfinished import forget
 
 
@@ -16,9 +16,9 @@ def node_subject(node: int) -> str:
     return f"node {node}"
 
 
-def place_subject(place: Path) -> str:
+def place_subject(machine: Machine, place: Path) -> str:
     """Return the subject of a drive's addition. Unlike a device's name, it outlasts a boot."""
-    return f"{place} on {socket.gethostname()}"
+    return f"{place} on {machine.name()}"
 
 
 async def forget_nodes(session: Session, nodes: Collection[int], host: str = "") -> None:

@@ -7,7 +7,6 @@ The replacement of a dead one must not wait for anything.
 from __future__ import annotations
 
 import os
-import socket
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from sheepfs.admin.nodes.drive_states import FAILED, HANGING
 from sheepfs.core.records import NodeRecord
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import has_data_of
+from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import ClusterView
 from sheephost.plan.proof import ACCEPT_LOSS, Proof
 from storaged.store import superblock
@@ -25,7 +25,9 @@ ANSWERS_S = 5.0
 """A drive that takes longer for one read counts as dead."""
 
 
-async def proof_if_stopped(view: ClusterView, nodes: list[int], purpose: str) -> Proof | None:
+async def proof_if_stopped(
+    machine: Machine, view: ClusterView, nodes: list[int], purpose: str
+) -> Proof | None:
     """Return the proof for those of the nodes that are down, but whose drives work in this host."""
     down = [
         node
@@ -35,8 +37,8 @@ async def proof_if_stopped(view: ClusterView, nodes: list[int], purpose: str) ->
     if not down:
         return None
     places = await view.session.catalog.places.all()
-    own = [each for each in places if each.id in down and each.host == socket.gethostname()]
-    working = [each for each in own if await _works(each)]
+    own = [each for each in places if each.id in down and each.host == machine.name()]
+    working = [each for each in own if await _works(machine, each)]
     if not working:
         return None
     start = f"systemctl start {' '.join(each.unit for each in working)}"
@@ -44,18 +46,18 @@ async def proof_if_stopped(view: ClusterView, nodes: list[int], purpose: str) ->
     return Proof(view.session, [each.id for each in working], purpose, advice)
 
 
-async def _works(node: NodeRecord) -> bool:
+async def _works(machine: Machine, node: NodeRecord) -> bool:
     with trio.move_on_after(ANSWERS_S):
-        return await trio.to_thread.run_sync(_can_be_read, node, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(_can_be_read, machine, node, abandon_on_cancel=True)
     return False
 
 
-def _can_be_read(node: NodeRecord) -> bool:
+def _can_be_read(machine: Machine, node: NodeRecord) -> bool:
     with suppress(OSError):
-        place = host_disks.place_of(node) or Path(node.directory)
+        place = host_disks.place_of(machine, node) or Path(node.directory)
         with (place / superblock.NAME).open("rb") as file:
             # The page cache still answers for a drive that has been pulled.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.read()
-        return has_data_of(place, node)
+        return has_data_of(machine, place, node)
     return False

@@ -21,7 +21,7 @@ from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in, describe_pool
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.recovery.hold import unheard
-from sheephost.plan.guard import Plan
+from sheephost.plan.plan import Plan
 
 METADATA = "the cluster's metadata, without which no disk can be read"
 

@@ -9,7 +9,6 @@ Always holds:
 
 from __future__ import annotations
 
-import socket
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -23,6 +22,7 @@ from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError
 from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.metadata.work_records import WorkRecord, read_work, running_key
 from sheepfs.runtime.tasks import first_error, plain_errors
+from sheephost.machine.machine import Machine
 
 LEASE_S = 10
 """How long a killed command still counts as running."""
@@ -155,27 +155,33 @@ def _describe(error: BaseException) -> str:
     return cause(error) if isinstance(error, Exception) else INTERRUPTED
 
 
-def work_record(command: str, arguments: Sequence[object] = (), subject: str = "") -> WorkRecord:
-    """Return the record of a command on this host.
+def record_on(
+    host: str, command: str, arguments: Sequence[object] = (), subject: str = ""
+) -> WorkRecord:
+    """Return the record of a command on a host.
 
     Args:
         command: such as `drive replace`.
         arguments: those with which the command finishes this work.
-        subject: names in the whole cluster what it works on, such as `node 3`; empty for this host.
+        subject: names in the whole cluster what it works on, such as `node 3`; empty for the host.
     """
     words = " ".join(map(quoted, arguments))
-    return WorkRecord(socket.gethostname(), command=command, arguments=words, subject=subject)
+    return WorkRecord(host, command=command, arguments=words, subject=subject)
 
 
 @asynccontextmanager
 async def recorded(
-    session: Session, command: str, arguments: Sequence[object] = (), subject: str = ""
+    machine: Machine,
+    session: Session,
+    command: str,
+    arguments: Sequence[object] = (),
+    subject: str = "",
 ) -> AsyncIterator[Work]:
     """Keep a record while the block runs, and afterwards if it fails. Raises SheepError.
 
-    See `work_record` for the arguments, and `Work.running` for what the block must observe.
+    See `record_on` for the arguments, and `Work.running` for what the block must observe.
     """
-    work = Work(session, work_record(command, arguments, subject))
+    work = Work(session, record_on(machine.name(), command, arguments, subject))
     async with work.running():
         if not await work.take():
             raise TerminalError(f"cannot record that `sheepctl {command}` has begun")

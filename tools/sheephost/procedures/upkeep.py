@@ -14,8 +14,8 @@ from sheepfs.admin.base.session import Session
 from sheepfs.admin.nodes.host_states import metadata_hosts
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.metadata.store import parse_endpoints
-from sheepfs.net.transport import TCP
 from sheephost.drives import drive_sealing
+from sheephost.machine.machine import Machine
 from sheephost.plan.chores import outcome_of
 from sheephost.restore.sealing import keep_sealed
 from sheephost.system.enrollment import keep_renewed
@@ -39,7 +39,8 @@ class Upkeep:
         unsealed, locked: by node, why its drive lacks the cluster key, or will stay locked.
     """
 
-    def __init__(self, session: Session, etcd: str) -> None:
+    def __init__(self, machine: Machine, session: Session, etcd: str) -> None:
+        self._machine = machine
         self._session = session
         self._etcd = etcd
         self.lines: list[str] = []
@@ -77,13 +78,17 @@ class Upkeep:
         is_ours = self._etcd == endpoints(known, port)
         hosts = metadata_hosts(known, members) if is_ours else known
         if hosts is not known:
-            await in_thread(change_settings, {"SHEEPFS_ETCD": endpoints(hosts, port)})
+            await in_thread(
+                change_settings, self._machine, {"SHEEPFS_ETCD": endpoints(hosts, port)}
+            )
             self.metadata = list(hosts)
             self.lines.append(f"metadata is on {', '.join(hosts)} now")
 
     async def _renew(self, now: bool) -> None:
-        if TCP.identity is not None:
-            self.is_renewed = await keep_renewed(self._session, TCP.identity, now=now)
+        if self._machine.identity is not None:
+            self.is_renewed = await keep_renewed(
+                self._machine, self._session, self._machine.identity, now=now
+            )
         self.lines.append(
             "this host's certificate is renewed"
             if self.is_renewed
@@ -94,12 +99,12 @@ class Upkeep:
         self.lines += await keep_sealed(self._session)
 
     async def _seal_drives(self) -> None:
-        self.unsealed = await drive_sealing.seal_drives(self._session)
+        self.unsealed = await drive_sealing.seal_drives(self._machine, self._session)
         if self.unsealed:
             raise TerminalError("; ".join(drive_sealing.describe_failures(self.unsealed)))
 
     async def _check_boot(self) -> None:
-        found = await drive_sealing.check_boot(self._session)
+        found = await drive_sealing.check_boot(self._machine, self._session)
         self.lines += found.notes
         self.locked = found.locked
         if found.problems:

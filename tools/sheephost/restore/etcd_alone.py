@@ -15,9 +15,7 @@ Always holds:
 
 from __future__ import annotations
 
-import os
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
@@ -28,19 +26,19 @@ from typing import IO
 
 import trio
 
-from sheepfs.admin.base.session import Address, open_session, open_store
+from sheepfs.admin.base.session import Address
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.recovery import procedure, sources
 from sheepfs.runtime.syscalls import exchange
-from sheephost.plan.steps import run, sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
 from sheephost.restore.etcd_database import add_missing_log
 from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
+from sheephost.system import host_etcd
 from sheephost.system.host_etcd import (
-    DATA,
     READY_S,
-    HostEtcd,
     check_room,
     endpoints,
     place_for_former_data,
@@ -52,62 +50,67 @@ _QUOTA_BYTES = 8 << 30
 
 
 @asynccontextmanager
-async def trial(identity: Path, cluster: str) -> AsyncIterator[Address]:
+async def trial(machine: Machine, identity: Path, cluster: str) -> AsyncIterator[Address]:
     """Serve a temporary copy of this host's member. Raises TerminalError: it does not start."""
     try:
-        copy = _copy()
-        add_missing_log(copy, identity)
-        async with _running(copy, identity, cluster) as where:
+        copy = _copy(machine)
+        add_missing_log(machine, copy, identity)
+        async with _running(machine, copy, identity, cluster) as where:
             yield where
     finally:
-        shutil.rmtree(DATA / "copy", ignore_errors=True)
+        shutil.rmtree(machine.etcd_data / "copy", ignore_errors=True)
 
 
-async def examine(identity: Path, cluster: str) -> tuple[sources.Copy, Witnesses]:
+async def examine(machine: Machine, identity: Path, cluster: str) -> tuple[sources.Copy, Witnesses]:
     """Return what this host's member holds, and what the nodes say of it. Raises SheepError."""
-    async with trial(identity, cluster) as where, open_session(where) as session:
+    async with trial(machine, identity, cluster) as where, machine.open_session(where) as session:
         held = await sources.of_etcd(session.store, session.keys, "this host's member of etcd")
-        return held, await ask_witnesses(session)
+        return held, await ask_witnesses(machine, session)
 
 
-def keep_copy() -> None:
+def keep_copy(machine: Machine) -> None:
     """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
-    HostEtcd.stop()
-    copy = _copy()
+    host_etcd.stop(machine)
+    copy = _copy(machine)
     sync(*copy.rglob("*"))
-    run("mv", "--no-target-directory", copy / "member", place_for_former_data())
+    machine.run("mv", "--no-target-directory", copy / "member", place_for_former_data(machine))
     copy.rmdir()
-    sync(DATA)
+    sync(machine.etcd_data)
 
 
-async def drop_other_members(identity: Path, cluster: str) -> None:
+async def drop_other_members(machine: Machine, identity: Path, cluster: str) -> None:
     """Make this host's stopped member the only one. It can be repeated. Raises SheepError."""
     try:
-        copy = _copy()
-        add_missing_log(copy, identity)
-        async with _running(copy, identity, cluster) as where:
-            async with open_session(where) as session:
-                witnesses = await ask_witnesses(session)
+        copy = _copy(machine)
+        add_missing_log(machine, copy, identity)
+        async with _running(machine, copy, identity, cluster) as where:
+            async with machine.open_session(where) as session:
+                witnesses = await ask_witnesses(machine, session)
                 await procedure.continue_member(session.store, session.keys, witnesses, time.time())
-            await _take_snapshot(where, copy)
+            await _take_snapshot(machine, where, copy)
         sync(*(copy / "member").rglob("*"), copy / "member")
-        _swap_in(copy / "member")
+        _swap_in(machine, copy / "member")
     finally:
-        shutil.rmtree(DATA / "copy", ignore_errors=True)
+        shutil.rmtree(machine.etcd_data / "copy", ignore_errors=True)
 
 
-def _swap_in(prepared: Path) -> None:
+def _swap_in(machine: Machine, prepared: Path) -> None:
     try:
-        exchange(prepared, DATA / "member")
+        exchange(prepared, machine.etcd_data / "member")
     except OSError:
         # The file system cannot swap names. A crash in between leaves no member, which is safe.
-        run("mv", "--no-target-directory", DATA / "member", place_for_former_data())
-        run("mv", "--no-target-directory", prepared, DATA / "member")
-    sync(DATA)
+        machine.run(
+            "mv",
+            "--no-target-directory",
+            machine.etcd_data / "member",
+            place_for_former_data(machine),
+        )
+        machine.run("mv", "--no-target-directory", prepared, machine.etcd_data / "member")
+    sync(machine.etcd_data)
 
 
-async def _take_snapshot(where: Address, data: Path) -> None:
-    async with open_store(where) as (store, _):
+async def _take_snapshot(machine: Machine, where: Address, data: Path) -> None:
+    async with machine.open_store(where) as (store, _):
         # After a crash, the database can have a last change that etcd has now cut from its log.
         # With a snapshot after that point, new members get the database, and not the log.
         before = _last_snapshot(data)
@@ -123,23 +126,28 @@ def _last_snapshot(data: Path) -> str:
     return max((file.name for file in data.glob("member/snap/*.snap")), default="")
 
 
-def _copy() -> Path:
+def _copy(machine: Machine) -> Path:
     """Return a data directory with a copy of the member."""
-    copy = DATA / "copy"
+    copy = machine.etcd_data / "copy"
     shutil.rmtree(copy, ignore_errors=True)
-    check_room()
+    check_room(machine)
     copy.mkdir(mode=0o700)
-    run("chown", f"--reference={DATA / 'member'}", copy)
-    run("cp", "--archive", DATA / "member", copy)
+    machine.run("chown", f"--reference={machine.etcd_data / 'member'}", copy)
+    machine.run("cp", "--archive", machine.etcd_data / "member", copy)
     return copy
 
 
 @asynccontextmanager
-async def _running(data: Path, identity: Path, cluster: str) -> AsyncIterator[Address]:
-    where = Address(endpoints(["127.0.0.1"], _free_port()), cluster)
-    with tempfile.TemporaryFile() as log, _launch(data, identity, where.etcd, log) as process:
+async def _running(
+    machine: Machine, data: Path, identity: Path, cluster: str
+) -> AsyncIterator[Address]:
+    where = Address(endpoints(["127.0.0.1"], machine.free_local_port()), cluster)
+    with (
+        tempfile.TemporaryFile() as log,
+        _launch(machine, data, identity, where.etcd, log) as process,
+    ):
         try:
-            if not await _comes_up(process, where):
+            if not await _comes_up(machine, process, where):
                 raise TerminalError(
                     f"etcd does not start with this host's data ({_last_words(log)}). Try another"
                     f" host's member, or see {RUNBOOK}"
@@ -149,7 +157,9 @@ async def _running(data: Path, identity: Path, cluster: str) -> AsyncIterator[Ad
             process.kill()
 
 
-def _launch(data: Path, identity: Path, url: str, log: IO[bytes]) -> subprocess.Popen[bytes]:
+def _launch(
+    machine: Machine, data: Path, identity: Path, url: str, log: IO[bytes]
+) -> subprocess.Popen[bytes]:
     options = {
         "data-dir": data,
         "listen-client-urls": url,
@@ -164,16 +174,16 @@ def _launch(data: Path, identity: Path, url: str, log: IO[bytes]) -> subprocess.
         "quota-backend-bytes": _QUOTA_BYTES,
     }
     line = [*_AS_ETCD, "etcd", "--force-new-cluster", *(f"--{n}={v}" for n, v in options.items())]
-    # etcd 3.4 needs the second variable on arm64, and ignores it elsewhere.
-    environment = {"PATH": os.environ.get("PATH", os.defpath), "ETCD_UNSUPPORTED_ARCH": "arm64"}
+    # etcd 3.4 needs this variable on arm64, and ignores it elsewhere.
+    environment = {"ETCD_UNSUPPORTED_ARCH": "arm64"}
     try:
-        return subprocess.Popen(line, cwd=data, env=environment, stdout=log, stderr=log)
+        return machine.launch(line, data, environment, log)
     except OSError as error:
         raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
 
 
-async def _comes_up(process: subprocess.Popen[bytes], where: Address) -> bool:
-    async with open_store(where) as (store, keys):
+async def _comes_up(machine: Machine, process: subprocess.Popen[bytes], where: Address) -> bool:
+    async with machine.open_store(where) as (store, keys):
         with trio.move_on_after(READY_S):
             while process.poll() is None:
                 with suppress(UnreachableError):
@@ -188,9 +198,3 @@ def _last_words(log: IO[bytes]) -> str:
     log.seek(0)
     lines = log.read().decode(errors="replace").splitlines() or ["it gave no reason"]
     return next((line for line in lines if line.startswith("panic:")), lines[-1])[:300]
-
-
-def _free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])

@@ -17,7 +17,9 @@ from pathlib import Path
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.etcd_identity import RUNBOOK
-from sheephost.plan.steps import run, sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
+from sheephost.system import host_etcd
 from sheephost.system.host_etcd import HostEtcd
 
 
@@ -35,28 +37,28 @@ def has_cluster(data: Path, cluster: str) -> bool:
     return False
 
 
-def add_missing_log(data: Path, identity: Path) -> None:
+def add_missing_log(machine: Machine, data: Path, identity: Path) -> None:
     """Give the stopped member in a directory a log, unless it has one. Raises TerminalError."""
     member, rebuilt = data / "member", data / "rebuilt"
-    etcd = HostEtcd.here(identity)
+    etcd = host_etcd.member_here(machine, identity)
     if etcd is None or any(member.glob("wal/*.wal")):
         return
     shutil.rmtree(rebuilt, ignore_errors=True)
     try:
-        _restore(member / "snap/db", rebuilt, etcd)
-        run("chown", "--recursive", f"--reference={member}", rebuilt)
+        _restore(machine, member / "snap/db", rebuilt, etcd)
+        machine.run("chown", "--recursive", f"--reference={member}", rebuilt)
         sync(*rebuilt.rglob("*"))
         # These snapshots name positions in the lost log, and hold no keys.
-        run("rm", "-rf", member / "wal", *member.glob("snap/*.snap*"))
-        run("mv", *rebuilt.glob("member/snap/*"), member / "snap")
+        machine.run("rm", "-rf", member / "wal", *member.glob("snap/*.snap*"))
+        machine.run("mv", *rebuilt.glob("member/snap/*"), member / "snap")
         sync(member / "snap")
-        run("mv", rebuilt / "member/wal", member)
+        machine.run("mv", rebuilt / "member/wal", member)
         sync(member)
     finally:
         shutil.rmtree(rebuilt, ignore_errors=True)
 
 
-def _restore(database: Path, target: Path, etcd: HostEtcd) -> None:
+def _restore(machine: Machine, database: Path, target: Path, etcd: HostEtcd) -> None:
     name, url = etcd.peer_entry()
     options = {
         "data-dir": target,
@@ -69,12 +71,12 @@ def _restore(database: Path, target: Path, etcd: HostEtcd) -> None:
         "skip-hash-check": "true",
     }
     # etcd 3.4 has no etcdutl, and the etcdctl of 3.6 cannot restore.
-    program = "etcdutl" if shutil.which("etcdutl") else "etcdctl"
-    if not shutil.which(program):
+    program = "etcdctl" if machine.missing_programs("etcdutl") else "etcdutl"
+    if machine.missing_programs(program):
         raise TerminalError("a member without its log needs etcd's tools: install etcd-client")
     flags = (f"--{option}={value}" for option, value in options.items())
     try:
-        run(program, "snapshot", "restore", database, *flags, ETCDCTL_API="3")
+        machine.run(program, "snapshot", "restore", database, *flags, ETCDCTL_API="3")
     except TerminalError as error:
         error.add_note(f"If this database is damaged, try another host's member, or see {RUNBOOK}")
         raise

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import trio
-
 from sheepfs.admin.base.session import Where
 from sheepfs.core.keys import Keys
 from sheepfs.core.restore import STATUS
 from sheepfs.metadata.etcd_identity import RUNBOOK
-from sheepfs.metadata.etcd_probe import State, probe
+from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.store import parse_endpoints
-from sheepfs.net.transport import TCP
-from sheephost.system.host_etcd import DATA, LOG_FILE_BYTES, HostEtcd, endpoints
+from sheephost.machine.machine import Machine
+from sheephost.system import host_etcd
+from sheephost.system.host_etcd import LOG_FILE_BYTES, endpoints
 
 _WITHOUT_MAJORITY = (
     "Start etcd's other hosts, and mend the network. If most members are lost for good,"
@@ -126,40 +124,39 @@ def is_set_up_by_sheepctl(where: Where) -> bool:
     return where.etcd == endpoints(hosts_in(where), parse_endpoints(where.etcd)[0].port)
 
 
-async def look_at_members(where: Where, hosts: Sequence[str], own: str) -> Members:
+async def look_at_members(
+    machine: Machine, where: Where, hosts: Sequence[str], own: str
+) -> Members:
     """Probe etcd on some hosts, at the cluster's port."""
     asked = parse_endpoints(endpoints(hosts, parse_endpoints(where.etcd)[0].port))
-    identity = TCP.identity.directory if TCP.identity else None
-    states = await trio.to_thread.run_sync(
-        probe, asked, identity, Keys(where.cluster), abandon_on_cancel=True
-    )
+    states = await machine.probe_etcd(asked, Keys(where.cluster))
     return Members(dict(zip(hosts, states, strict=True)), own)
 
 
-async def explain_outage(where: Where) -> list[str]:
+async def explain_outage(machine: Machine, where: Where) -> list[str]:
     """Say what each member does, and what to do; nothing for an etcd that the operator set up."""
     hosts = hosts_in(where)
-    if not is_set_up_by_sheepctl(where) or TCP.identity is None or TCP.identity.me.is_over:
+    if not is_set_up_by_sheepctl(where) or machine.identity is None or machine.identity.me.is_over:
         return []
-    etcd = HostEtcd.here(TCP.identity.directory)
-    members = await look_at_members(where, hosts, etcd.address if etcd else "")
+    etcd = host_etcd.member_here(machine, machine.identity.directory)
+    members = await look_at_members(machine, where, hosts, etcd.address if etcd else "")
     if etcd and State.DENIES in members.states.values():
         return [f"If etcd was recovered on another host while this one ran on, see: {STATUS}"]
     if {State.WORKS, State.DENIES} & set(members.states.values()):
         return []  # etcd is not down, and the error says what else is wrong.
     lines = members.describe()
-    if members.states.get(members.own) is State.STOPPED and os.geteuid() == 0:
-        lines.append(_why_stopped(has_others=len(hosts) > 1))
+    if members.states.get(members.own) is State.STOPPED and machine.is_root():
+        lines.append(_why_stopped(machine, has_others=len(hosts) > 1))
     return [*lines, _WITHOUT_MAJORITY if len(hosts) > 1 else f"See {RUNBOOK}"]
 
 
-def _why_stopped(*, has_others: bool) -> str:
+def _why_stopped(machine: Machine, *, has_others: bool) -> str:
     with suppress(OSError):
-        if shutil.disk_usage(DATA.parent).free < LOG_FILE_BYTES:
-            return f"The file system of {DATA} is full. Make room, and etcd starts by itself."
-        if not (HostEtcd.has_data() or has_others):
+        if shutil.disk_usage(machine.etcd_data.parent).free < LOG_FILE_BYTES:
+            return f"The file system of {machine.etcd_data} is full. Make room, and etcd starts by itself."
+        if not (host_etcd.has_data(machine) or has_others):
             return "etcd's only member is empty. Bring the metadata back: sheepctl cluster restore"
-        if not HostEtcd.has_data():
+        if not host_etcd.has_data(machine):
             return (
                 "This host's member of etcd is empty. Start the other hosts, then replace this"
                 " member: sheepctl metadata rejoin"

@@ -14,17 +14,18 @@ from sheepfs.recovery import witnesses
 from sheepfs.recovery.witnesses import Testimony
 from sheepfs.recovery.witnesses import Witnesses as Witnesses
 from sheephost.drives.host_disks import all_places
+from sheephost.machine.machine import Machine
 from storaged.membership.etcd_witness import NOTE, decode_note
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.saved_map import past_on
 
 
-async def ask_witnesses(session: Session) -> Witnesses:
+async def ask_witnesses(machine: Machine, session: Session) -> Witnesses:
     """Ask all running nodes, and the drives of this host. Raises SheepError: etcd fails."""
     at_rest = {
         drive.node: Testimony(HighestSeen(drive.past.epoch), drive.memory, id_of(drive.past.chain))
-        for drive in own_nodes(session.config.cluster)
+        for drive in own_nodes(machine, session.config.cluster)
     }
     return await witnesses.ask(session.store, session.keys, session.connect, at_rest)
 
@@ -38,10 +39,10 @@ class OwnNode(NamedTuple):
     memory: EtcdMemory
 
 
-def own_nodes(cluster: str) -> list[OwnNode]:
+def own_nodes(machine: Machine, cluster: str) -> list[OwnNode]:
     """Read this host's data directories of a cluster. A failed drive is left out."""
     nodes = []
-    for place in all_places():
+    for place in all_places(machine):
         with suppress(SheepError, OSError):
             found = superblock.read(disk := ReadOnlyDisk(place))
             if found and found.node and found.cluster == cluster:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
-from sheepctl.output import say
 from sheepfs.admin.backup.targets.store import in_thread
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.text import moment
@@ -21,8 +19,10 @@ from sheepfs.core.timeline import Past, describe
 from sheepfs.identity.cluster_key import sealed_by
 from sheepfs.recovery import sources
 from sheepfs.recovery.sources import Copy
+from sheepfs.runtime.feedback import note
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import opened
+from sheephost.machine.machine import Machine
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 from storaged.store.saved_map import past_on
@@ -42,21 +42,24 @@ class HostSources:
         nodes: their ids.
     """
 
-    def __init__(self, cluster: str, drives: Sequence[Path] | None = None) -> None:
+    def __init__(
+        self, machine: Machine, cluster: str, drives: Sequence[Path] | None = None
+    ) -> None:
+        self._machine = machine
         self._cluster = cluster
         self._newest: dict[tuple[str, str], Copy] = {}
         self.drives: list[Past] = []
         self.nodes: set[int | None] = set()
-        self._read(metadata_backups.DIRECTORY / cluster, str(metadata_backups.DIRECTORY))
-        for drive in host_disks.all_places() if drives is None else drives:
+        self._read(machine.exports_dir / cluster, str(machine.exports_dir))
+        for drive in host_disks.all_places(machine) if drives is None else drives:
             try:
                 self._read_drive(drive)
             except (SheepError, OSError) as error:
-                say(f"the copies on {drive} cannot be read: {error}")
+                note(f"the copies on {drive} cannot be read: {error}")
         self.copies = sorted(self._newest.values(), key=lambda copy: copy.export.position())
 
     def _read_drive(self, drive: Path) -> None:
-        with opened(drive) as directory:
+        with opened(self._machine, drive) as directory:
             found = superblock.read(disk := ReadOnlyDisk(directory))
             if found and found.cluster == self._cluster:
                 self.drives.append(past_on(disk, found))
@@ -124,10 +127,10 @@ def _intact_in(directory: Path) -> Iterator[Export]:
         try:
             yield export_directory.read(path)
         except (ProtocolError, OSError) as error:
-            say(f"the copy {path.name} is damaged, and skipped: {error}")
+            note(f"the copy {path.name} is damaged, and skipped: {error}")
 
 
-async def report_newer_copies(session: Session) -> None:
+async def report_newer_copies(machine: Machine, session: Session) -> None:
     """Tell the cluster if this host has metadata that the last recovery missed.
 
     Call it before each export: it looks only where the newest copy is from another timeline.
@@ -135,15 +138,15 @@ async def report_newer_copies(session: Session) -> None:
     current, cluster = await session.cluster_map(), session.config.cluster
 
     def former_copies() -> list[Copy]:
-        directories = [place / ON_DRIVE for place in host_disks.all_places()]
-        for directory in (metadata_backups.DIRECTORY / cluster, *directories):
+        directories = [place / ON_DRIVE for place in host_disks.all_places(machine)]
+        for directory in (machine.exports_dir / cluster, *directories):
             with suppress(OSError):
                 last = export_directory.last_full(directory)
                 if last and last[1].cluster_map().timeline != current.timeline:
-                    return HostSources(cluster).copies
+                    return HostSources(machine, cluster).copies
         return []
 
     if current.chain:
         with trio.move_on_after(PATIENCE_S):  # A drive may hang.
-            copies, host = await in_thread(former_copies), socket.gethostname()
+            copies, host = await in_thread(former_copies), machine.name()
             await sources.report_newer(session.store, session.keys, current, host, copies)

@@ -19,10 +19,9 @@ from pathlib import Path
 
 import trio
 
-from sheepctl.output import say
 from sheepfs.admin.backup.targets import metadata_copies, targets
 from sheepfs.admin.backup.targets.store import Store, in_thread
-from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.session import Where
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.repair import export_directory, export_tip, metadata_backups
@@ -34,24 +33,23 @@ from sheepfs.core.metadata_export import Export
 from sheepfs.core.quoting import cause
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.runtime import durable
+from sheepfs.runtime.feedback import note
 from sheepfs.runtime.host_settings import read_file
-from sheepfs.runtime.service import SETTINGS_FILE, own_unit
+from sheepfs.runtime.service import own_unit
 from sheepfs.runtime.tasks import gather
 from sheephost.drives import host_disks
+from sheephost.machine.machine import Machine
 from sheephost.restore import restore_proof
 from sheephost.restore.host_sources import ON_DRIVE as ON_DRIVE
 from sheephost.restore.host_sources import report_newer_copies
 from sheephost.restore.restore_proof import Needs
-from sheephost.system import host_plan
-from sheephost.system.host_etcd import HostEtcd
+from sheephost.system import host_etcd, host_plan
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
 
 log = logging.getLogger(__name__)
 
 PATIENCE_S = 120.0
-FOLLOWING = Path("/run/sheepfs-follow/following")
-"""Exists while sheepfs-follow.service copies changes. systemd removes it when the service ends."""
 FOLLOWS_WITHIN_S = 15.0
 _NO_KEY = "the cluster has no key to encrypt it with: see `sheepctl cluster key`"
 
@@ -69,7 +67,8 @@ class Copies:
 class _Proofs:
     """Reads one export's copies back, and tells health from which the cluster key restores."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, machine: Machine, client: Client) -> None:
+        self._machine = machine
         self._client = client
         self._needs: Needs | None = None
         self._recorded_targets: dict[str, str] = {}
@@ -79,7 +78,7 @@ class _Proofs:
     async def begin(self) -> None:
         """Read what the copies must offer."""
         with suppress(SheepError):  # A copy without a proof is still worth making.
-            self._needs = await restore_proof.current_needs(self._client.session)
+            self._needs = await restore_proof.current_needs(self._machine, self._client.session)
             self._recorded_targets = (await ENCRYPTION.get(self._client.session)).target_copies
 
     async def try_drive(self, place: Path) -> None:
@@ -111,41 +110,43 @@ class _Proofs:
 
 
 async def back_up_everywhere(
-    client: Client, etcd: str, *, to_targets: bool = True
+    machine: Machine, client: Client, etcd: str, *, to_targets: bool = True
 ) -> tuple[MetadataBackup, Copies]:
     """Export to this host's directory, its drives and the targets. Raises as `back_up` does."""
-    site = site_settings(etcd)
-    await report_newer_copies(client.session)
+    site = site_settings(machine, etcd)
+    await report_newer_copies(machine, client.session)
     async with metadata_backups.noting_outcome(client.session):
         try:
-            made = await metadata_backups.store_export(client, metadata_backups.DIRECTORY, site)
+            made = await metadata_backups.store_export(client, machine.exports_dir, site)
         except NotStoredError:
-            await _spread(client, await metadata_backups.full_export(client, site), to_targets)
+            await _spread(
+                machine, client, await metadata_backups.full_export(client, site), to_targets
+            )
             raise
         export = Export.decode(await trio.Path(made.file).read_bytes())
-        copied = await _spread(client, export, to_targets, must_pin=bool(made.pinned))
-        await _record(client, made, copied)
+        copied = await _spread(machine, client, export, to_targets, must_pin=bool(made.pinned))
+        await _record(machine, client, made, copied)
     if own_unit() == "sheepfs-export.service":
-        await _check_follower(client)
+        await _check_follower(machine, client)
     return made, copied
 
 
 @contextmanager
-def following() -> Iterator[None]:
+def following(machine: Machine) -> Iterator[None]:
     """Show the hourly export that changes are being copied."""
     with suppress(OSError):  # Only the service has the directory.
-        FOLLOWING.touch()
+        machine.following.touch()
     try:
         yield
     finally:
         with suppress(OSError):
-            FOLLOWING.unlink()
+            machine.following.unlink()
 
 
-async def _check_follower(client: Client) -> None:
+async def _check_follower(machine: Machine, client: Client) -> None:
     """Tell health if the follower does not run, which it cannot do itself. It may be starting."""
     deadline = trio.current_time() + FOLLOWS_WITHIN_S
-    while not await trio.Path(FOLLOWING).exists():
+    while not await trio.Path(machine.following).exists():
         if trio.current_time() > deadline:
             why = "sheepfs-follow.service does not work"
             await metadata_backups.note_state(client.session, FOLLOWER, why)
@@ -153,10 +154,10 @@ async def _check_follower(client: Client) -> None:
         await trio.sleep(metadata_backups.RETRY_S)
 
 
-async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
+async def _record(machine: Machine, client: Client, made: MetadataBackup, copied: Copies) -> None:
     """Tell the cluster of an export, if it has enough copies. Raises SheepError."""
     await metadata_backups.expect_exports(client)
-    drives = set(map(str, drives_in_use()))
+    drives = set(map(str, drives_in_use(machine)))
     if drives and drives <= copied.failed.keys():
         raise NotCopiedError(f"none of this host's drives took a copy of {made.file}")
     target_errors = {why for place, why in copied.failed.items() if place not in drives} - {_NO_KEY}
@@ -167,39 +168,47 @@ async def _record(client: Client, made: MetadataBackup, copied: Copies) -> None:
     # Until then it is no failure: a target may be mounted only on other hosts.
     if await metadata_backups.is_overdue(client):
         raise NotCopiedError(problem)
-    say(problem)
+    note(problem)
 
 
-async def copy_to_drives(where: Where, *, to_targets: bool = False) -> None:
+async def copy_to_drives(machine: Machine, where: Where, *, to_targets: bool = False) -> None:
     """Give the drives a copy without waiting for the timer. A failure is only a note."""
     try:
-        async with open_client(where) as client:
-            await back_up_everywhere(client, where.etcd, to_targets=to_targets)
+        async with machine.open_client(where) as client:
+            await back_up_everywhere(machine, client, where.etcd, to_targets=to_targets)
     except SheepError as error:
-        say(f"the drives have no new copy of the metadata until the next hourly export: {error}")
+        note(f"the drives have no new copy of the metadata until the next hourly export: {error}")
 
 
-def drives_in_use() -> list[Path]:
+def drives_in_use(machine: Machine) -> list[Path]:
     """Return the data directories in use. A witness may have an empty one, which is no drive."""
-    places = host_disks.all_places()
-    return [place for place in places if host_disks.is_enabled(place) or host_plan.has_node(place)]
+    places = host_disks.all_places(machine)
+    return [
+        place
+        for place in places
+        if host_disks.is_enabled(machine, place) or host_plan.has_node(place)
+    ]
 
 
-def site_settings(etcd: str) -> dict[str, str]:
+def site_settings(machine: Machine, etcd: str) -> dict[str, str]:
     """Return the settings that a reinstalled host needs again."""
-    site = {"etcd": etcd, "network": read_file(SETTINGS_FILE).values.get("SHEEPFS_NETWORK", "")}
-    if member := HostEtcd.here(host_plan.IDENTITY):
+    site = {
+        "etcd": etcd,
+        "network": read_file(machine.settings_file).values.get("SHEEPFS_NETWORK", ""),
+    }
+    if member := host_etcd.member_here(machine, machine.identity_dir):
         site["peer_port"] = str(member.ports.peers)
     return site
 
 
 async def _spread(
-    client: Client, export: Export, to_targets: bool, must_pin: bool = False
+    machine: Machine, client: Client, export: Export, to_targets: bool, must_pin: bool = False
 ) -> Copies:
-    proofs = _Proofs(client)
+    proofs = _Proofs(machine, client)
     await proofs.begin()
     writers: _Writers = {
-        str(place): partial(_to_drive, place, export, must_pin, proofs) for place in drives_in_use()
+        str(place): partial(_to_drive, machine, place, export, must_pin, proofs)
+        for place in drives_in_use(machine)
     }
     failed = {}
     if to_targets:
@@ -225,7 +234,7 @@ async def _spread(
     await gather(write, list(writers))
     await proofs.record()
     for place, why in sorted(failed.items()):
-        say(f"no copy of the metadata went to {place}: {why}")
+        note(f"no copy of the metadata went to {place}: {why}")
     return Copies([place for place in writers if place not in failed], failed)
 
 
@@ -247,30 +256,32 @@ async def _to_target(
         await proofs.try_target(name, repository.store)
 
 
-async def _to_drive(place: Path, export: Export, must_pin: bool, proofs: _Proofs) -> None:
+async def _to_drive(
+    machine: Machine, place: Path, export: Export, must_pin: bool, proofs: _Proofs
+) -> None:
     while True:
         try:
-            await in_thread(_write_to_drive, place, export, must_pin)
+            await in_thread(_write_to_drive, machine, place, export, must_pin)
             break
         except BlockingIOError:
             await trio.sleep(metadata_backups.RETRY_S)
     await proofs.try_drive(place)
 
 
-def _write_to_drive(place: Path, export: Export, must_pin: bool) -> None:
+def _write_to_drive(machine: Machine, place: Path, export: Export, must_pin: bool) -> None:
     with on_drive(place, export.cluster) as directory, export_directory.locked(directory):
         tip = export_tip.find(directory)
-        if tip and _is_overtaken(export, tip):
+        if tip and _is_overtaken(machine, export, tip):
             return
         metadata_backups.add_generation(directory, export, must_pin)
 
 
-def _is_overtaken(export: Export, tip: Tip) -> bool:
+def _is_overtaken(machine: Machine, export: Export, tip: Tip) -> bool:
     """Return whether another run has stored a later export on this host, and on this drive."""
     if tip.revision < export.revision or tip.fencing != export.keys.get("fencing", b""):
         return False
     with suppress(OSError):
-        newest = export_tip.find(metadata_backups.DIRECTORY / export.cluster)
+        newest = export_tip.find(machine.exports_dir / export.cluster)
         return newest is not None and newest.created == tip.created > export.created
     return False
 

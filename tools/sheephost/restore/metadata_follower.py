@@ -48,6 +48,7 @@ from sheepfs.metadata.secret_records import NoKeyError
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.runtime import durable
 from sheepfs.runtime.tasks import gather, plain_errors
+from sheephost.machine.machine import Machine
 from sheephost.restore import metadata_copies, restore_proof
 from sheephost.restore.host_sources import report_newer_copies
 from sheephost.restore.restore_proof import Needs
@@ -117,7 +118,9 @@ class _Place:
         self.failure, self.failing_since, self.next_listing = "", math.inf, -math.inf
 
 
-async def follow(connect: Callable[[], AbstractAsyncContextManager[Client]], etcd: str) -> None:
+async def follow(
+    machine: Machine, connect: Callable[[], AbstractAsyncContextManager[Client]], etcd: str
+) -> None:
     """Copy changes until cancelled, through all of etcd's outages and recoveries."""
     places: dict[tuple[Path, str], _Place] = {}
     complaint = Complaint()
@@ -127,7 +130,7 @@ async def follow(connect: Callable[[], AbstractAsyncContextManager[Client]], etc
         try:
             # Each time a new client, because the last one would refuse a lower base of `fencing`.
             async with connect() as client:
-                await Follower(client, etcd, places).run()
+                await Follower(machine, client, etcd, places).run()
             complaint.end()
         except SheepError as error:
             if complaint.due():
@@ -142,7 +145,10 @@ class Follower:
         places: kept from one follower to the next, since a thread may still hang on a drive.
     """
 
-    def __init__(self, client: Client, etcd: str, places: dict[tuple[Path, str], _Place]) -> None:
+    def __init__(
+        self, machine: Machine, client: Client, etcd: str, places: dict[tuple[Path, str], _Place]
+    ) -> None:
+        self._machine = machine
         self._client = client
         self._session = client.session
         self._etcd = etcd
@@ -163,7 +169,7 @@ class Follower:
         await self.begin()
         log.info("copying changes of the metadata from revision %d on", self._changes.revision)
         began = answered = trio.current_time()
-        with metadata_copies.following(), plain_errors():
+        with metadata_copies.following(self._machine), plain_errors():
             async with trio.open_nursery() as nursery:
                 while True:
                     try:
@@ -189,7 +195,9 @@ class Follower:
             await self._refuse_older_etcd(path, tip)
         if not tips:
             with suppress(NotStoredError, NotCopiedError):  # Each place is tried again by itself.
-                await metadata_copies.back_up_everywhere(self._client, self._etcd, to_targets=False)
+                await metadata_copies.back_up_everywhere(
+                    self._machine, self._client, self._etcd, to_targets=False
+                )
 
     async def copy(self, nursery: trio.Nursery) -> bool:
         """Start to bring each place up to date. False: a new follower has to take over."""
@@ -214,7 +222,7 @@ class Follower:
         if revision == self._needs_revision or trio.current_time() < self._next_needs_reading:
             return
         try:
-            self._needs = await restore_proof.current_needs(self._session)
+            self._needs = await restore_proof.current_needs(self._machine, self._session)
             self._needs_revision = revision
         except (NoKeyError, UsageError, ProtocolError) as error:  # The increments need no key.
             log.warning("the copies of the metadata do not get the current secrets: %s", error)
@@ -222,10 +230,10 @@ class Follower:
 
     def _find_places(self) -> None:
         cluster = self._session.config.cluster
-        own = metadata_backups.DIRECTORY / cluster
+        own = self._machine.exports_dir / cluster
         self._places = [
             self._known_places.setdefault((path, cluster), _Place(path, cluster, path != own))
-            for path in (own, *metadata_copies.drives_in_use())
+            for path in (own, *metadata_copies.drives_in_use(self._machine))
         ]
 
     async def _look(self, place: _Place) -> bool:
@@ -352,13 +360,15 @@ class Follower:
             export = await self._export_for(place)
             if needs and not needs.are_met_by(export):
                 raise TerminalError("the cluster key does not restore from a new export either")
-            await report_newer_copies(self._session)  # The drive may have missed a recovery.
+            await report_newer_copies(
+                self._machine, self._session
+            )  # The drive may have missed a recovery.
             await place.call(_add_generation, place.tip, export)
 
     async def _export_for(self, place: _Place) -> Export:
         if trio.current_time() < place.next_listing:
             raise TerminalError(place.failure)
-        site = metadata_copies.site_settings(self._etcd)
+        site = metadata_copies.site_settings(self._machine, self._etcd)
         export = await metadata_backups.full_export(self._session, site)
         if export.keys.get("fencing", b"") != self._changes.fencing:
             raise UnreachableError("etcd has just been recovered")

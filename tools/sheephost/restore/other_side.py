@@ -5,14 +5,13 @@ Always holds: a drive's writes are given up only if the plan has named that driv
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
 import trio
 
-from sheepfs.admin.base.session import Session, Where, open_session
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.admin.base.text import some_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError
@@ -21,7 +20,8 @@ from sheepfs.core.restore import STATUS
 from sheepfs.core.timeline import Verdict, describe, id_of, judge, seen_from
 from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.admission import DivergedRecord
-from sheephost.plan.guard import Plan
+from sheephost.machine.machine import Machine
+from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore import restored_host
 from sheephost.restore.etcd_witnesses import OwnNode, own_nodes
@@ -38,42 +38,46 @@ def verdict_on(drive: OwnNode, current: ClusterMap) -> Verdict:
     return judge(drive.past, current.chain, is_open=current.awaits_saved_maps, is_first=False)
 
 
-def drives_elsewhere(current: ClusterMap) -> list[OwnNode]:
+def drives_elsewhere(machine: Machine, current: ClusterMap) -> list[OwnNode]:
     """Return this host's drives that were served on a timeline which this map lacks."""
     elsewhere = (Verdict.REWINDS, Verdict.DIVERGED)
     drives = [
         drive._replace(past=seen_from(drive.past, current.past))
-        for drive in own_nodes(current.cluster)
+        for drive in own_nodes(machine, current.cluster)
         if id_of(drive.past.chain) != current.timeline
     ]
     return [drive for drive in drives if verdict_on(drive, current) in elsewhere]
 
 
-async def with_drives(plan: Plan, where: Where) -> Plan:
+async def with_drives(machine: Machine, plan: Plan, where: Where) -> Plan:
     """Add what this host's drives need to join the etcd at `where`. Raises SheepError."""
-    async with open_session(where) as session:
+    async with machine.open_session(where) as session:
         current = await session.cluster_map()
-        drives = drives_elsewhere(current)
+        drives = drives_elsewhere(machine, current)
         # Only the daemons know the data directories that sheepctl has not set up.
-        written = {one.node: one.timeline for one in await _waiting_here(session)}
+        written = {one.node: one.timeline for one in await _waiting_here(machine, session)}
         for drive in drives:
             if verdict_on(drive, current) is Verdict.DIVERGED:
                 written[drive.node] = id_of(drive.past.chain)
         if not (drives or written):
             return plan
-        disks = await _changed_disks(session, written.values())
+        disks = await _changed_disks(machine, session, written.values())
         scarce = await _disks_only_on(session, current, written)
         has_nodes = await _has_nodes(session, current)
     nodes = sorted({*written, *(drive.node for drive in drives)})
-    steps = [*plan.steps, Step("record the decision", partial(_give_up, where, written))]
-    programs = departure.programs_with_disks() if drives else ""
+    steps = [*plan.steps, Step("record the decision", partial(_give_up, machine, where, written))]
+    programs = departure.programs_with_disks(machine) if drives else ""
     refusals = [f"shut this host's VMs down first: {programs}"] if programs else []
     if written and not has_nodes:
         refusals = [f"no node runs on etcd's side, so this host may have the only data: {STATUS}"]
     if drives:
-        steps.insert(0, Step("stop sheepfs on this host", restored_host.stop_services))
-        steps.append(Step("start sheepfs", restored_host.start_services))
-    steps.append(Step("wait for this host's nodes", partial(_wait_for_nodes, where, nodes)))
+        steps.insert(
+            0, Step("stop sheepfs on this host", partial(restored_host.stop_services, machine))
+        )
+        steps.append(Step("start sheepfs", partial(restored_host.start_services, machine)))
+    steps.append(
+        Step("wait for this host's nodes", partial(_wait_for_nodes, machine, where, nodes))
+    )
     lost = [f"what node {node} has written on {describe(written[node])}" for node in written]
     if disks:
         lost.append(f"that side's changes to {some_of(disks, MOST_NAMES)}")
@@ -109,16 +113,18 @@ async def _has_nodes(session: Session, current: ClusterMap) -> bool:
     return any(report.timeline == current.timeline for report in reports.values())
 
 
-async def _waiting_here(session: Session) -> list[DivergedRecord]:
+async def _waiting_here(machine: Machine, session: Session) -> list[DivergedRecord]:
     waiting = await admission.diverged(session.store, session.keys)
-    return [drive for drive in waiting if drive.host == socket.gethostname()]
+    return [drive for drive in waiting if drive.host == machine.name()]
 
 
-async def _changed_disks(session: Session, timelines: Collection[str]) -> set[str]:
+async def _changed_disks(
+    machine: Machine, session: Session, timelines: Collection[str]
+) -> set[str]:
     """Name the disks that were in use on those timelines, or differ from the ones in etcd."""
     kept = {name: (one.map, one.generation) for name, one, _ in await session.catalog.vdis.all()}
     names = set()
-    for copy in HostSources(session.config.cluster).copies:
+    for copy in HostSources(machine, session.config.cluster).copies:
         for key, value in copy.export.keys.items():
             if copy.map.timeline in timelines and key.startswith("vdis/"):
                 name, disk = key.removeprefix("vdis/"), VdiRecord.decode(value)
@@ -127,39 +133,39 @@ async def _changed_disks(session: Session, timelines: Collection[str]) -> set[st
     return names
 
 
-async def _give_up(where: Where, nodes: Collection[int]) -> None:
+async def _give_up(machine: Machine, where: Where, nodes: Collection[int]) -> None:
     """Only now that the daemons serve nothing is it known how far their drives were written."""
-    async with open_session(where) as session:
-        decisions = await _waiting_here(session)
-        for drive in drives_elsewhere(await session.cluster_map()):
+    async with machine.open_session(where) as session:
+        decisions = await _waiting_here(machine, session)
+        for drive in drives_elsewhere(machine, await session.cluster_map()):
             decisions.append(DivergedRecord(drive.node, id_of(drive.past.chain), drive.past.epoch))
         for decision in sorted(decisions, key=lambda one: one.epoch):
             if decision.node in nodes:
                 await admission.give_up(session.store, session.keys, decision)
         if nodes:
-            await _dismiss_own_copies(session)
+            await _dismiss_own_copies(machine, session)
 
 
-async def _dismiss_own_copies(session: Session) -> None:
+async def _dismiss_own_copies(machine: Machine, session: Session) -> None:
     """The metadata of the side that is given up is not worth a finding."""
-    await report_newer_copies(session)
+    await report_newer_copies(machine, session)
     found = await sources.newer_copies(session.store, session.keys, await session.cluster_map())
-    own = [copy for copy in found if copy.host == socket.gethostname()]
+    own = [copy for copy in found if copy.host == machine.name()]
     await sources.dismiss(session.store, session.keys, own)
 
 
-async def _wait_for_nodes(where: Where, nodes: Sequence[int]) -> None:
-    async with open_session(where) as session:
+async def _wait_for_nodes(machine: Machine, where: Where, nodes: Sequence[int]) -> None:
+    async with machine.open_session(where) as session:
         with trio.move_on_after(BACK_WITHIN_S):
-            while not await _are_back(session, nodes):  # noqa: ASYNC110
+            while not await _are_back(machine, session, nodes):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
             return
     raise TerminalError("this host's nodes have not joined yet: see `sheepctl metadata status`")
 
 
-async def _are_back(session: Session, nodes: Sequence[int]) -> bool:
+async def _are_back(machine: Machine, session: Session, nodes: Sequence[int]) -> bool:
     current = await session.cluster_map()
-    if drives_elsewhere(current):
+    if drives_elsewhere(machine, current):
         return False
     for node in current.nodes.keys() & nodes:
         if await session.store.get(session.keys.alive_node(node)) is None:

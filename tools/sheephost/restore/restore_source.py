@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from sheepctl.output import say
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.repair.metadata_backups import SECRETS, TRUSTED, secrets_in
 from sheepfs.core.errors import UsageError
@@ -23,9 +22,11 @@ from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.key_holder import KeyHolder
 from sheepfs.recovery.sources import Copy, for_drives
 from sheepfs.runtime import durable
+from sheepfs.runtime.feedback import note
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import content_of
-from sheephost.plan.steps import sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
 from sheephost.restore.host_sources import HostSources, key_of
 from sheephost.system import host_plan
 from sheephost.system.enrollment import trusted_in
@@ -75,53 +76,58 @@ class Source:
         return SecurityRecord.decode(value) if value else SecurityRecord()
 
 
-def _unfinished_file() -> Path:
+def _unfinished_file(machine: Machine) -> Path:
     # Beside the certificate, so that whatever takes this host out of the cluster removes it.
-    return host_plan.IDENTITY / "restoring.json"
+    return machine.identity_dir / "restoring.json"
 
 
-def unfinished() -> Export | None:
+def unfinished(machine: Machine) -> Export | None:
     """Return the copy with which a restore has begun on this host."""
-    path = _unfinished_file()
+    path = _unfinished_file(machine)
     return Export.decode(path.read_bytes()) if path.exists() else None
 
 
-def note_begun(source: Source) -> None:
+def note_begun(machine: Machine, source: Source) -> None:
     """Have `unfinished` return this copy."""
-    new = _unfinished_file().with_suffix(".new")
+    new = _unfinished_file(machine).with_suffix(".new")
     new.unlink(missing_ok=True)
     files.write(new, source.export.encode(), 0o600)
-    durable.replace(new, _unfinished_file())
+    durable.replace(new, _unfinished_file(machine))
 
 
-def note_finished() -> None:
+def note_finished(machine: Machine) -> None:
     """Undo `note_begun`."""
-    _unfinished_file().unlink(missing_ok=True)
-    sync(host_plan.IDENTITY)
+    _unfinished_file(machine).unlink(missing_ok=True)
+    sync(machine.identity_dir)
 
 
-def own_drives() -> dict[Path, str]:
+def own_drives(machine: Machine) -> dict[Path, str]:
     """Return this host's data directories that can be read, each with the id of its cluster."""
     clusters = {}
-    for place in host_disks.all_places():
+    for place in host_disks.all_places(machine):
         with suppress(UsageError):  # A failed drive must not prevent the restore.
-            if found := content_of(place):
+            if found := content_of(machine, place):
                 clusters[place] = found.cluster
     return clusters
 
 
 def newest_copy(
-    drives: Sequence[Path], given: Export | None = None, key: ClusterKey | None = None
+    machine: Machine,
+    drives: Sequence[Path],
+    given: Export | None = None,
+    key: ClusterKey | None = None,
 ) -> Export:
     """Return `given`, or the newest copy on this host and these drives. Raises UsageError."""
-    return choose(sources_on(drives, given), given, key)
+    return choose(sources_on(machine, drives, given), given, key)
 
 
-def sources_on(drives: Sequence[Path], given: Export | None = None) -> HostSources:
+def sources_on(
+    machine: Machine, drives: Sequence[Path], given: Export | None = None
+) -> HostSources:
     """Read this host's copies, and those on further drives. Raises UsageError: a wrong drive."""
-    clusters = own_drives()
+    clusters = own_drives(machine)
     for drive in drives:
-        if (found := content_of(drive)) is None:
+        if (found := content_of(machine, drive)) is None:
             raise UsageError(
                 f"{drive} has no data of sheepfs. `lsblk -o NAME,LABEL,SERIAL` shows this host's"
                 " drives, and the cluster's have the label sheepfs"
@@ -133,7 +139,7 @@ def sources_on(drives: Sequence[Path], given: Export | None = None) -> HostSourc
     for drive, other in clusters.items():
         if other != cluster:
             raise UsageError(f"{drive} belongs to cluster {other}, not to {cluster}")
-    return HostSources(cluster, list(clusters))
+    return HostSources(machine, cluster, list(clusters))
 
 
 def choose(found: HostSources, given: Export | None, key: ClusterKey | None) -> Export:
@@ -152,7 +158,7 @@ def choose(found: HostSources, given: Export | None, key: ClusterKey | None) -> 
         raise error
     chosen = for_drives(Copy(given) if given else best[0], found.drives)
     for copy in found.newer_than(Copy(chosen)):
-        say(f"this host has a NEWER copy than the one in use, of {moment(copy.export.created)}")
+        note(f"this host has a NEWER copy than the one in use, of {moment(copy.export.created)}")
     return _completed(chosen, [copy.export for copy in found.copies], key)
 
 
@@ -165,20 +171,20 @@ def _completed(chosen: Export, copies: Sequence[Export], key: ClusterKey | None)
         site |= {name: text for name, text in copies[-1].site.items() if name != SECRETS}
     usable = [copy for copy in copies if key and key_of(copy) == key.id]
     if key and usable and key_of(chosen) != key.id:
-        say(f"the newest secrets that this key opens are of {moment(usable[-1].created)}")
+        note(f"the newest secrets that this key opens are of {moment(usable[-1].created)}")
         site[SECRETS] = usable[-1].site[SECRETS]
     return replace(chosen, site=site)
 
 
-def with_secrets(export: Export, key: ClusterKey | None) -> Source:
+def with_secrets(machine: Machine, export: Export, key: ClusterKey | None) -> Source:
     """Open a copy's secrets with a saved key, or else with this host's. Raises UsageError."""
     if _NEW_AUTHORITY in export.site:
         raise UsageError("a restore with --without-key has begun here: finish it with that option")
     needed = key_of(export)
     if not needed:
         raise UsageError(f"this copy of the metadata has no secrets. {_WITHOUT}")
-    if key is None and host_plan.has_identity():
-        key = KeyHolder(host_plan.IDENTITY).pinned(export.name)
+    if key is None and host_plan.has_identity(machine):
+        key = KeyHolder(machine.identity_dir).pinned(export.name)
     if key is None or key.id != needed:
         instead = f", not {key.id}" if key else ""
         raise UsageError(
@@ -201,10 +207,10 @@ def with_secrets(export: Export, key: ClusterKey | None) -> Source:
     return replace(source, secrets=secrets)
 
 
-def without_secrets(export: Export) -> Source:
+def without_secrets(machine: Machine, export: Export) -> Source:
     """Give a copy a new authority, and drop the former one's identities. Raises UsageError."""
     if _NEW_AUTHORITY not in export.site:
-        if unfinished():
+        if unfinished(machine):
             raise UsageError("a restore with the key has begun here: finish it with --key")
         keys = {k: value for k, value in export.keys.items() if not k.startswith("identities/")}
         keys[_SECURITY] = SecurityRecord(required=True).encode()

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
-from sheepctl.output import say
-from sheepfs.admin.base.client import Client, open_client
-from sheepfs.admin.base.session import Where, open_store
+from sheepfs.admin.base.client import Client
+from sheepfs.admin.base.session import Where
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.drives import drives_with
 from sheepfs.admin.repair.adoption import Adoption, adopt
@@ -16,15 +17,15 @@ from sheepfs.core.restore import STATUS
 from sheepfs.metadata.store import Store
 from sheepfs.recovery import admission, sources
 from sheepfs.recovery import hold as restore_hold
+from sheepfs.runtime.feedback import note
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import content_of
-from sheephost.plan.steps import run
+from sheephost.machine.machine import Machine
 from sheephost.restore.adoption_report import describe_adoption, describe_findings
 from sheephost.restore.host_sources import report_newer_copies
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.restore.recovery_advice import HERE, Advice, use_newer
-from sheephost.system import departure, host_plan
-from sheephost.system.host_etcd import HostEtcd
+from sheephost.system import departure, host_etcd, host_plan
 
 SERVING_S = 120.0
 """How long the groups may take to serve, once their nodes run."""
@@ -34,36 +35,39 @@ POLL_S = 1.0
 _ADOPT = "sheepctl metadata adopt"
 
 
-def stop_all() -> None:
+def stop_all(machine: Machine) -> None:
     """Stop sheepfs and its etcd on this host. The units stay enabled. Raises TerminalError."""
-    stop_services()
-    if HostEtcd.is_ours():
-        HostEtcd.stop()
+    stop_services(machine)
+    if host_etcd.is_ours(machine):
+        host_etcd.stop(machine)
 
 
-def stop_services() -> None:
+def stop_services(machine: Machine) -> None:
     """Like `stop_all`, but leave etcd running."""
-    if programs := departure.programs_with_disks():
+    if programs := departure.programs_with_disks(machine):
         raise TerminalError(f"shut this host's VMs down first: {programs}")
-    run("systemctl", "stop", "sheepfs-mount@*")
-    run("systemctl", "stop", "sheepfs-*")
+    machine.run("systemctl", "stop", "sheepfs-mount@*")
+    machine.run("systemctl", "stop", "sheepfs-*")
 
 
-def start_services() -> None:
+def start_services(machine: Machine) -> None:
     """Start the enabled units. Only the nodes are waited for: the rest needs the other hosts."""
-    for unit in departure.services("sheepfs-storaged@*.service"):
+    for unit in departure.services(machine, "sheepfs-storaged@*.service"):
         try:
-            run("systemctl", "start", unit)
+            machine.run("systemctl", "start", unit)
         except TerminalError:
-            say(f"{unit} does not start: see `journalctl -u {unit}`")
-    run("systemctl", "start", "--no-block", *departure.services("sheepfs-*"))
+            note(f"{unit} does not start: see `journalctl -u {unit}`")
+    machine.run("systemctl", "start", "--no-block", *departure.services(machine, "sheepfs-*"))
 
 
-async def update_addresses(where: Where) -> None:
+async def update_addresses(machine: Machine, where: Where) -> None:
     """See `restore_hold.update_addresses`. This host's nodes first get time to tell theirs."""
-    started = map(content_of, filter(host_plan.is_running, host_disks.all_places()))
+    started = map(
+        partial(content_of, machine),
+        filter(partial(host_plan.is_running, machine), host_disks.all_places(machine)),
+    )
     nodes = [found.node for found in started if found and found.node]
-    async with open_store(where) as (store, keys):
+    async with machine.open_store(where) as (store, keys):
         with trio.move_on_after(ANNOUNCED_S):
             async with store.watch(keys.alive, poll_s=POLL_S) as hints:
                 while not all([await _has_arrived(store, keys, node) for node in nodes]):
@@ -75,14 +79,14 @@ async def _has_arrived(store: Store, keys: Keys, node: int) -> bool:
     return bool(await store.get(keys.alive_node(node)) or await store.get(f"{keys.diverged}{node}"))
 
 
-async def continue_restore(where: Where) -> None:
+async def continue_restore(machine: Machine, where: Where) -> None:
     """Say what the restore still needs. After the last drive, adopt the later data."""
-    await update_addresses(where)
-    async with open_client(where) as client:
-        await report_newer_copies(client.session)
+    await update_addresses(machine, where)
+    async with machine.open_client(where) as client:
+        await report_newer_copies(machine, client.session)
         for line in await _next_step(client):
             print(printable(line))
-    await copy_to_drives(where)
+    await copy_to_drives(machine, where)
 
 
 async def _next_step(client: Client) -> list[str]:
@@ -125,5 +129,5 @@ async def adopt_when_served(
     except BaseException:
         # The next run takes the found disks for known ones, and would not mention them.
         for line in describe_findings(so_far):
-            say(line)
+            note(line)
         raise

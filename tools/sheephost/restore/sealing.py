@@ -17,12 +17,11 @@ from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.key_holder import ROLES, KeyHolder
-from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.older_programs import name_some
 from sheepfs.metadata.secret_records import SealRecord, Secrets
 from sheepfs.metadata.transactions import Draft, patiently
-from sheepfs.net.transport import TCP
 from sheephost.drives.drive_sealing import note_key
+from sheephost.machine.machine import Machine
 from sheephost.restore.restore_proof import expect_proofs, record
 from sheephost.system.token import Token
 
@@ -74,7 +73,7 @@ async def seal(session: Session) -> list[str]:
     return ["The secrets in etcd are sealed now.", SAVE_THE_KEY]
 
 
-async def take_key(token: Token, identity: Path) -> None:
+async def take_key(machine: Machine, token: Token, identity: Path) -> None:
     """Give a host that has joined the cluster key, in place of any that it had before."""
     holder = KeyHolder(identity)
     if holder.me.role not in ROLES:
@@ -83,8 +82,8 @@ async def take_key(token: Token, identity: Path) -> None:
         # The host may have pinned a key from before a restore, and then refuses the current one.
         token.unpack(Path(directory))
         asking = identity if describe(Path(directory)).is_over else Path(directory)
-        TCP.use_identity(identity)
-        async with Etcd(token.etcd, identity=asking) as store:
+        machine.use_identity(identity)
+        async with machine.open_etcd(token.etcd, asking) as store:
             key = await patiently(Secrets(store, Keys(token.cluster)).key)
     if key is not None:
         holder.pin(token.cluster, key)

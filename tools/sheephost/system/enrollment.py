@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,36 +29,35 @@ from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.metadata.transactions import Draft, Records
-from sheepfs.net.transport import TCP
-from sheephost.plan.steps import sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
 from sheephost.system.etcd_restart import EtcdRestart
-from sheephost.system.host_etcd import DATA
-from sheephost.system.host_plan import IDENTITY, share_identity
+from sheephost.system.host_plan import share_identity
 
-NEW = IDENTITY.parent / "authority"
-"""Where a new cluster's authority is until etcd runs."""
 _ENCRYPTS = "encrypt"
 MARGIN_S = 1800.0
 """A new certificate must also suit peers whose clocks are so far behind: half its backdating."""
 RENEW_BEFORE_S = DAYS * DAY_S / 3
 
 
-def make_authority(cluster: str, address: str) -> None:
+def make_authority(machine: Machine, cluster: str, address: str) -> None:
     """Make a new cluster's authority, and this host's certificate."""
-    authority = _new_authority()
+    authority = _new_authority(machine)
     if authority is None:
         authority = Authority.create(cluster)
-        _remove(NEW, AUTHORITY, AUTHORITY_KEY)
-        authority.save(NEW)
-    _remove(IDENTITY, KEY, CERTIFICATE)
-    authority.issue(new_id(Role.NODE), host_name(), IDENTITY, addresses=addresses(address))
-    share_identity()
+        _remove(machine.new_authority, AUTHORITY, AUTHORITY_KEY)
+        authority.save(machine.new_authority)
+    _remove(machine.identity_dir, KEY, CERTIFICATE)
+    authority.issue(
+        new_id(Role.NODE), host_name(machine), machine.identity_dir, addresses=addresses(address)
+    )
+    share_identity(machine)
 
 
-def _new_authority() -> Authority | None:
+def _new_authority(machine: Machine) -> Authority | None:
     """Return the authority in `NEW`; None also if saving or removing it was interrupted."""
-    is_whole = all((NEW / file).exists() for file in (AUTHORITY, AUTHORITY_KEY))
-    return Authority.load(NEW) if is_whole else None
+    is_whole = all((machine.new_authority / file).exists() for file in (AUTHORITY, AUTHORITY_KEY))
+    return Authority.load(machine.new_authority) if is_whole else None
 
 
 def _remove(directory: Path, *names: str) -> None:
@@ -67,19 +65,19 @@ def _remove(directory: Path, *names: str) -> None:
         (directory / name).unlink(missing_ok=True)
 
 
-def refuse_second_cluster(authorities: str = "") -> None:
+def refuse_second_cluster(machine: Machine, authorities: str = "") -> None:
     """Raise UsageError if this host is in a cluster already.
 
     Args:
         authorities: CA certificates of the cluster to join; empty when creating a cluster.
     """
-    mine = IDENTITY / AUTHORITY
-    if authorities and is_init_begun():
+    mine = machine.identity_dir / AUTHORITY
+    if authorities and is_init_begun(machine):
         raise UsageError(
             "`sheepctl cluster init` began to make another cluster on this host: `sheepctl leave`"
             " undoes that"
         )
-    if not mine.exists() or is_init_begun():
+    if not mine.exists() or is_init_begun(machine):
         return
     if authorities and trusted_in(mine.read_text()) & trusted_in(authorities):
         return
@@ -90,24 +88,24 @@ def refuse_second_cluster(authorities: str = "") -> None:
     )
 
 
-def is_init_begun() -> bool:
+def is_init_begun(machine: Machine) -> bool:
     """Return whether `sheepctl cluster init` was started here and did not finish."""
-    return NEW.exists()
+    return machine.new_authority.exists()
 
 
-def note_init_encrypts() -> None:
+def note_init_encrypts(machine: Machine) -> None:
     """Record --encrypt until `sheepctl cluster init` has finished, or is undone."""
-    files.write(NEW / _ENCRYPTS, b"", 0o644)
+    files.write(machine.new_authority / _ENCRYPTS, b"", 0o644)
 
 
-def init_encrypts() -> bool:
+def init_encrypts(machine: Machine) -> bool:
     """Return whether an unfinished `sheepctl cluster init` was given --encrypt."""
-    return (NEW / _ENCRYPTS).exists()
+    return (machine.new_authority / _ENCRYPTS).exists()
 
 
-def host_name() -> str:
+def host_name(machine: Machine) -> str:
     """Return the name for this host's certificate."""
-    return socket.gethostname()[:64]
+    return machine.name()[:64]
 
 
 def addresses(address: str | None) -> Sequence[str]:
@@ -115,20 +113,20 @@ def addresses(address: str | None) -> Sequence[str]:
     return (address, "127.0.0.1") if address else ()
 
 
-async def keep_authority(store: Etcd, cluster: str) -> None:
+async def keep_authority(machine: Machine, store: Etcd, cluster: str) -> None:
     """Move a new cluster's authority into etcd, and require certificates from now on.
 
     Raises TerminalError: etcd has another cluster of this name.
     """
-    if not NEW.exists():
+    if not machine.new_authority.exists():
         return
-    if authority := _new_authority():
-        await _adopt(store, Keys(cluster), authority)
-    shutil.rmtree(NEW)
-    sync(NEW.parent)
+    if authority := _new_authority(machine):
+        await _adopt(machine, store, Keys(cluster), authority)
+    shutil.rmtree(machine.new_authority)
+    sync(machine.new_authority.parent)
 
 
-async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
+async def _adopt(machine: Machine, store: Etcd, keys: Keys, authority: Authority) -> None:
     identities = Identities(store, keys)
     # An authority that is there already may be another cluster's, which `adopt` refuses.
     if not await store.get(keys.authority) and await identities.secrets.key() is None:
@@ -139,13 +137,18 @@ async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
         draft.put(keys.setting("security"), SecurityRecord(required=True))
 
     await Records(store, keys).commit(require)
-    me = describe(IDENTITY)
+    me = describe(machine.identity_dir)
     await identities.register(me.id, me.name, me.until)
     await identities.limit_etcd()
 
 
 async def ask_for_certificate(
-    session: Session, key: str, name: str = "", known_at: Sequence[str] = (), trusts: str = ""
+    machine: Machine,
+    session: Session,
+    key: str,
+    name: str = "",
+    known_at: Sequence[str] = (),
+    trusts: str = "",
 ) -> bytes:
     """Have any storage daemon issue a certificate for a key, and check it.
 
@@ -158,7 +161,7 @@ async def ask_for_certificate(
         TerminalError: no daemon issued one that is valid by this clock and the cluster's.
     """
     wanted = {"key": key, "name": name, "addresses": list(known_at), "trusts": trusts}
-    if (identity := TCP.identity) is None:
+    if (identity := machine.identity) is None:
         raise TerminalError("no certificate: asking for one needs a certificate or a token")
     cluster_map = await session.cluster_map()
     security = await session.setting("security", SecurityRecord())
@@ -208,22 +211,22 @@ async def give_up_certificate(session: Session) -> None:
     raise TerminalError(f"this host's certificate is not revoked: {reason}")
 
 
-async def certificates_of(session: Session, host: str) -> list[IdentityRecord]:
+async def certificates_of(machine: Machine, session: Session, host: str) -> list[IdentityRecord]:
     """Return the identities of hosts with this name, except the one that this program uses."""
-    own = TCP.identity.me.id if TCP.identity else ""
+    own = machine.identity.me.id if machine.identity else ""
     roles = (Role.NODE.value, Role.MOUNT.value)
     known = await Identities(session.store, session.keys).all()
     hosts = (who for who in known if who.role in roles and who.name != TOKEN and who.id != own)
     return [who for who in hosts if who.name == host[:64]]
 
 
-async def revoke_host(session: Session, host: str) -> None:
+async def revoke_host(machine: Machine, session: Session, host: str) -> None:
     """Revoke the certificates that `certificates_of` finds."""
-    for who in await certificates_of(session, host):
+    for who in await certificates_of(machine, session, host):
         await Identities(session.store, session.keys).revoke(who)
 
 
-def refuse_expired(directory: Path) -> None:
+def refuse_expired(machine: Machine, directory: Path) -> None:
     """Raise TerminalError, with the remedy, if a certificate is not valid: nobody would answer."""
     if (me := describe(directory)).is_over or is_early(directory):
         day = time.strftime("%Y-%m-%d", time.localtime(me.until))
@@ -231,7 +234,7 @@ def refuse_expired(directory: Path) -> None:
         raise TerminalError(
             f"the certificate in {directory} {what}. If this host's clock is right: as"
             " root, run `sheepctl identity renew` on each host that keeps metadata (with"
-            f" --etcd-data DIR if etcd's data is not in {DATA}); other hosts then `sheepctl join`"
+            f" --etcd-data DIR if etcd's data is not in {machine.etcd_data}); other hosts then `sheepctl join`"
             " with a new token. With a saved authority: `sheepctl identity renew --authority DIR`"
         )
 
@@ -241,7 +244,7 @@ def is_renewal_due(directory: Path) -> bool:
     return describe(directory).until - time.time() < RENEW_BEFORE_S
 
 
-async def renew(session: Session, directory: Path, *, now: bool = False) -> bool:
+async def renew(machine: Machine, session: Session, directory: Path, *, now: bool = False) -> bool:
     """Renew a certificate for the same key if that is due; return whether it was renewed.
 
     Renewal is also due during an authority rotation. This host then starts trusting the new
@@ -264,9 +267,11 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
         authorities = checked_authorities(security, directory).encode()
         verify_for(directory, read_pem(directory / CERTIFICATE), authorities)
         replace(directory / AUTHORITY, authorities)
-        if EtcdRestart.is_needed(directory):
-            await EtcdRestart(session, me).do()
-    new = await ask_for_certificate(session, key, known_at=me.addresses, trusts=security.trusted)
+        if EtcdRestart.is_needed(machine, directory):
+            await EtcdRestart(machine, session, me).do()
+    new = await ask_for_certificate(
+        machine, session, key, known_at=me.addresses, trusts=security.trusted
+    )
     if (given := read_certificate(new)).id != me.id:
         raise TerminalError(
             f"{me.name} was given a certificate of {given.name}: nothing is changed"
@@ -274,11 +279,13 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
     replace(directory / CERTIFICATE, new)
     if given.authority != me.authority:
         # The cluster counts the new certificate only once it has seen it in use.
-        await renew(session, directory, now=True)
+        await renew(machine, session, directory, now=True)
     return True
 
 
-async def keep_renewed(session: Session, identity: Identity, *, now: bool = False) -> bool:
+async def keep_renewed(
+    machine: Machine, session: Session, identity: Identity, *, now: bool = False
+) -> bool:
     """Renew this host's certificate as `renew` does, and advance any authority rotation.
 
     The last host to finish a step of the rotation begins the next one.
@@ -289,7 +296,7 @@ async def keep_renewed(session: Session, identity: Identity, *, now: bool = Fals
         await rotation.endorse()
     is_renewed = False
     while True:
-        is_renewed |= await renew(session, identity.directory, now=now and not is_renewed)
+        is_renewed |= await renew(machine, session, identity.directory, now=now and not is_renewed)
         if me.role not in (Role.NODE, Role.ADMIN) or not await rotation.go_on():
             return is_renewed
 

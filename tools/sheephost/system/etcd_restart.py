@@ -19,8 +19,8 @@ from sheepfs.identity.files import AUTHORITY
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import leased
 from sheephost.machine import config_files
-from sheephost.plan.steps import run
-from sheephost.system.host_etcd import READY_S, SETTINGS
+from sheephost.machine.machine import Machine
+from sheephost.system.host_etcd import READY_S
 
 _POLL_S = 0.5
 
@@ -32,14 +32,15 @@ class EtcdRestart:
         me: this host, as its certificate says.
     """
 
-    def __init__(self, session: Session, me: Peer) -> None:
+    def __init__(self, machine: Machine, session: Session, me: Peer) -> None:
+        self._machine = machine
         self._session = session
         self._me = me
 
     @staticmethod
-    def is_needed(identity: Path) -> bool:
+    def is_needed(machine: Machine, identity: Path) -> bool:
         """Return whether this host's etcd uses the authorities in an identity's directory."""
-        return str(identity / AUTHORITY) in config_files.read(SETTINGS)
+        return str(identity / AUTHORITY) in config_files.read(machine.etcd_settings)
 
     async def do(self) -> None:
         """Wait for this host's turn, restart etcd, and wait until it answers.
@@ -49,7 +50,7 @@ class EtcdRestart:
         async with self._turn():
             await self._check_others()
             restart = "systemctl", "restart", "etcd"
-            await trio.to_thread.run_sync(run, *restart, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._machine.run, *restart, abandon_on_cancel=True)
             await _until("etcd on this host to answer", self._answers)
 
     @asynccontextmanager

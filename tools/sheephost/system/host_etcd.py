@@ -16,8 +16,6 @@ import json
 import re
 import secrets
 import shutil
-import socket
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -30,10 +28,9 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.runtime.units import format_size
 from sheephost.machine import config_files
 from sheephost.machine.config_files import with_settings, without_settings
-from sheephost.plan.steps import UNITS, run, sync, write
+from sheephost.machine.files import sync, write
+from sheephost.machine.machine import Machine
 
-SETTINGS = Path("/etc/default/etcd")
-DATA = Path("/var/lib/etcd/default")
 CLIENTS, PEERS = 2379, 2380
 MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs cluster.\n"
 READY_S = 60.0
@@ -68,7 +65,10 @@ class HostEtcd:
         ports: a member that joins takes the port for peers from the others.
     """
 
-    def __init__(self, address: str, identity: Path, ports: Ports = DEFAULT_PORTS) -> None:
+    def __init__(
+        self, machine: Machine, address: str, identity: Path, ports: Ports = DEFAULT_PORTS
+    ) -> None:
+        self._machine = machine
         self.address = address
         self._identity = identity
         self.ports = ports
@@ -79,11 +79,11 @@ class HostEtcd:
 
     def peer_entry(self) -> tuple[str, str]:
         """Return the name and the URL by which the other members know it."""
-        return _name(), self._peer
+        return _name(self._machine), self._peer
 
     def is_running(self) -> bool:
         """Return whether it runs as a member of a sheepfs cluster's etcd."""
-        return self.is_ours() and _is_settled() and self.serves([self.address])
+        return is_ours(self._machine) and _is_settled(self._machine) and self.serves([self.address])
 
     def serves(self, hosts: Sequence[str]) -> bool:
         """Return whether etcd on one of these hosts answers a read, which needs a majority."""
@@ -93,57 +93,26 @@ class HostEtcd:
             return False
         return True
 
-    @staticmethod
-    def has_data() -> bool:
-        """Return whether it has its log and its database. A failed start makes only a database."""
-        return any(DATA.glob("member/wal/*.wal")) and (DATA / "member/snap/db").exists()
-
-    @classmethod
-    def settle(cls) -> None:
-        """Keep it from ever starting without data. The package's postinst does the same."""
-        if cls.is_ours() and not _is_settled():
-            config_files.save(SETTINGS, _settled(config_files.read(SETTINGS)))
-
-    @staticmethod
-    def is_ours() -> bool:
-        """Return whether its settings are those that `begin` or `join` wrote."""
-        return MARK.strip() in config_files.read(SETTINGS)
-
-    @classmethod
-    def here(cls, identity: Path) -> HostEtcd | None:
-        """Return the member configured on this host, running or not; None if there is none."""
-        lines = config_files.lines(config_files.read(SETTINGS)) if cls.is_ours() else []
-        pairs = (line.strip().partition("=") for line in lines)
-        settings = {name: value for name, _, value in pairs}
-        if "ETCD_ADVERTISE_CLIENT_URLS" not in settings:
-            return None
-        clients, peers = (
-            urlsplit(settings.get(f"ETCD_{name}_URLS", "").partition(",")[0])
-            for name in ("ADVERTISE_CLIENT", "INITIAL_ADVERTISE_PEER")
-        )
-        ports = Ports(clients.port or CLIENTS, peers.port or PEERS)
-        return cls(clients.hostname or "", identity, ports)
-
     def at_former_address(self) -> HostEtcd | None:
         """Return the member configured on this host, if it has another address than this one."""
-        member = self.here(self._identity)
+        member = member_here(self._machine, self._identity)
         return member if member and member.address != self.address else None
 
     def refuse_others(self) -> None:
         """Raise UsageError if etcd on this host is in use for something else."""
-        if self.is_ours():
+        if is_ours(self._machine):
             return
-        text = config_files.read(SETTINGS)
+        text = config_files.read(self._machine.etcd_settings)
         # Debian's unit passes DAEMON_ARGS to etcd, where they would compete with our settings.
         if _names_for_etcd(text) or re.search(r"(?m)^\s*DAEMON_ARGS=[\"' ]*-", text):
             raise UsageError(
-                f"{SETTINGS} has settings: this host has an etcd for something else. If it is not"
+                f"{self._machine.etcd_settings} has settings: this host has an etcd for something else. If it is not"
                 " needed, remove them and its data; or use another host"
             )
-        if _has_keys():
+        if _has_keys(self._machine):
             raise UsageError(
                 "the etcd on this host has keys in it: somebody uses it. If they are not needed:"
-                f" systemctl stop etcd && rm -rf {DATA}"
+                f" systemctl stop etcd && rm -rf {self._machine.etcd_data}"
             )
 
     def begin(self) -> None:
@@ -161,25 +130,25 @@ class HostEtcd:
                 this host's own former address.
         """
         former = self.at_former_address()
-        if former or not self.is_ours():
+        if former or not is_ours(self._machine):
             self.check_version(others)
         if former:
             # Unlike `retire`, this asks first: the others may need its vote for the removal.
             former._remove_own(others)
-            former.set_aside()
+            set_aside(self._machine)
         for member in self.list(others)[:1]:
             self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
-        if former or not self.is_ours():
+        if former or not is_ours(self._machine):
             self.remove_dead(others, {self.address, replaced})
-        elif not (self.has_data() and self._own_entries(others)):
+        elif not (has_data(self._machine) and self._own_entries(others)):
             self.retire(others)
         elif self.serves([self.address]):
-            self.settle()
+            settle(self._machine)
             return
         for member in self.list(others):
-            if member.get("name") == _name() and self._peer not in member["peerURLs"]:
+            if member.get("name") == _name(self._machine) and self._peer not in member["peerURLs"]:
                 raise UsageError(
-                    f"another host is called {_name()}, too, and etcd tells hosts apart by their"
+                    f"another host is called {_name(self._machine)}, too, and etcd tells hosts apart by their"
                     " names: rename this one (hostnamectl set-hostname NAME), and join again"
                 )
         with suppress(TerminalError):  # Another host that joins may remove them first.
@@ -191,7 +160,7 @@ class HostEtcd:
             for member in self.list(others)
             if member.get("name") and self._peer not in member["peerURLs"]
         }
-        had_data = self.is_ours() and self.has_data()
+        had_data = is_ours(self._machine) and has_data(self._machine)
         try:
             self._start(there, "existing")
         except TerminalError as error:
@@ -212,7 +181,7 @@ class HostEtcd:
         versions = self._versions_of_others(others)
         if not versions:
             return
-        own, lowest = _minor_version(run("etcd", "--version")), min(versions)
+        own, lowest = _minor_version(self._machine.run("etcd", "--version")), min(versions)
         if own < lowest:
             has, needs = (f"{major}.{minor}" for major, minor in (own, lowest))
             raise TerminalError(
@@ -235,7 +204,7 @@ class HostEtcd:
     def leave(self, others: Sequence[str]) -> None:
         """Remove this member from etcd and stop it. Raises TerminalError: the others need it."""
         self._remove_own(others)
-        self.end()
+        end(self._machine)
 
     def retire(self, others: Sequence[str]) -> None:
         """Remove this member from etcd and set its data aside, so that a new one can join here.
@@ -247,10 +216,10 @@ class HostEtcd:
                 "etcd does not work on the other hosts: see `sheepctl cluster status`"
             )
         self.check_version(others)
-        self.stop()
+        stop(self._machine)
         # If this member was the leader, the others first have to elect another.
         self._wait("etcd to remove this host's member", lambda: self._remove_own(others))
-        self.set_aside()
+        set_aside(self._machine)
 
     def _remove_own(self, others: Sequence[str]) -> None:
         for member in self._own_entries(others):
@@ -259,19 +228,11 @@ class HostEtcd:
     def _own_entries(self, others: Sequence[str]) -> Sequence[dict[str, Any]]:
         return [member for member in self.list(others) if self._peer in member["peerURLs"]]
 
-    @staticmethod
-    def stop() -> None:
-        """Stop it at once. Without a majority, etcd ignores a polite request for 90 seconds."""
-        run("systemctl", "stop", "--no-block", "etcd")
-        with suppress(TerminalError):  # It has no process.
-            run("systemctl", "kill", "--signal=KILL", "etcd")
-        run("systemctl", "stop", "etcd")
-
     def start_alone(self) -> None:
         """Start it after `etcd_alone` has dropped the other voters. Raises TerminalError."""
-        self.settle()
-        run("systemctl", "enable", "etcd")
-        run("systemctl", "start", "etcd")
+        settle(self._machine)
+        self._machine.run("systemctl", "enable", "etcd")
+        self._machine.run("systemctl", "start", "etcd")
         self._wait_for_answer()
         self.remove_stopped_learners([self.address])
 
@@ -281,9 +242,9 @@ class HostEtcd:
         Args:
             patience_s: a learner stays if it starts within this time.
         """
-        stopped, until = self._stopped_learners(hosts), time.monotonic() + patience_s
-        while stopped and time.monotonic() < until:
-            time.sleep(0.5)
+        stopped, until = self._stopped_learners(hosts), self._machine.clock() + patience_s
+        while stopped and self._machine.clock() < until:
+            self._machine.sleep(0.5)
             stopped &= self._stopped_learners(hosts)
         for learner in stopped:
             self._etcdctl(hosts, "member", "remove", f"{learner:x}")
@@ -294,25 +255,11 @@ class HostEtcd:
             for member in self.list(hosts)
             if member.get("isLearner") and self._peer not in member["peerURLs"]
         }
-        return {n for n, at in peers.items() if not listens(at.hostname or "", at.port or PEERS)}
-
-    @classmethod
-    def set_aside(cls) -> None:
-        """Stop it, and move its data to `place_for_former_data`. Raises TerminalError."""
-        cls.stop()
-        cls.settle()
-        if (data := DATA / "member").exists():
-            run("mv", "--no-target-directory", data, place_for_former_data())
-            sync(DATA)
-
-    @staticmethod
-    def end() -> None:
-        """Stop it for good and delete its data, with which it could never rejoin."""
-        run("systemctl", "disable", "--now", "etcd")
-        _remove_drop_in()
-        shutil.rmtree(DATA, ignore_errors=True)
-        _remove_settings()
-        sync(DATA.parent, SETTINGS.parent)
+        return {
+            n
+            for n, at in peers.items()
+            if not self._machine.listens(at.hostname or "", at.port or PEERS)
+        }
 
     def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
         """Return the members that etcd on these hosts knows, as `etcdctl -w json` prints them."""
@@ -322,16 +269,16 @@ class HostEtcd:
         return found
 
     def _start(self, others: Mapping[str, str], state: str, **more: str) -> None:
-        self.stop()
-        if not self.is_ours():
-            shutil.rmtree(DATA, ignore_errors=True)
+        stop(self._machine)
+        if not is_ours(self._machine):
+            shutil.rmtree(self._machine.etcd_data, ignore_errors=True)
             # Before the settings say that whatever data is there is ours.
-            sync(DATA.parent)
-        members = {**others, _name(): self._peer}
+            sync(self._machine.etcd_data.parent)
+        members = {**others, _name(self._machine): self._peer}
         clients = endpoints([self.address], self.ports.clients)
         files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}
         settings = {
-            "NAME": _name(),
+            "NAME": _name(self._machine),
             "LISTEN_PEER_URLS": self._peer,
             "INITIAL_ADVERTISE_PEER_URLS": self._peer,
             "LISTEN_CLIENT_URLS": f"{clients},https://127.0.0.1:{self.ports.clients}",
@@ -348,16 +295,16 @@ class HostEtcd:
             **{f"PEER_{name}": str(self._identity / file) for name, file in files.items()},
         }
         # The operator may have added settings, such as a larger quota.
-        text = config_files.read(SETTINGS)
-        if not self.is_ours():
+        text = config_files.read(self._machine.etcd_settings)
+        if not is_ours(self._machine):
             text = config_files.with_line(text, MARK.strip())
         text = with_settings(text, {f"ETCD_{name}": value for name, value in settings.items()})
         try:
-            config_files.save(SETTINGS, text)
-            run("systemctl", "enable", "etcd")
-            run("systemctl", "start", "etcd")
+            config_files.save(self._machine.etcd_settings, text)
+            self._machine.run("systemctl", "enable", "etcd")
+            self._machine.run("systemctl", "start", "etcd")
         finally:
-            self.settle()
+            settle(self._machine)
 
     def remove_dead(self, others: Sequence[str], addresses: Collection[str]) -> None:
         """Remove the members at these addresses, unless they answer.
@@ -372,7 +319,7 @@ class HostEtcd:
                     self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
                 elif host == self.address:
                     raise TerminalError(
-                        f"etcd on this host is a member already, but {SETTINGS} is not what"
+                        f"etcd on this host is a member already, but {self._machine.etcd_settings} is not what"
                         " sheepctl wrote: `sheepctl leave` ends it"
                     )
 
@@ -386,7 +333,7 @@ class HostEtcd:
         """Add this member as a learner. Raises TerminalError: etcd accepts none right now."""
         if not any(self._peer in member["peerURLs"] for member in self.list(others)):
             as_what = ("--learner", f"--peer-urls={self._peer}")
-            self._etcdctl(others, "member", "add", _name(), *as_what)
+            self._etcdctl(others, "member", "add", _name(self._machine), *as_what)
 
     def _promote(self, others: Sequence[str]) -> None:
         """Promote this member to a voter. Raises TerminalError: it is not in sync yet."""
@@ -414,21 +361,20 @@ class HostEtcd:
     def _wait_for_answer(self) -> None:
         self._wait("etcd on this host to answer", lambda: self.list([self.address]))
 
-    @staticmethod
-    def _wait(what: str, attempt: Callable[[], object]) -> None:
-        until = time.monotonic() + READY_S
+    def _wait(self, what: str, attempt: Callable[[], object]) -> None:
+        until = self._machine.clock() + READY_S
         while True:
             try:
                 attempt()
                 return
             except TerminalError as error:
-                if time.monotonic() > until:
+                if self._machine.clock() > until:
                     raise TerminalError(f"waited {READY_S:.0f} s for {what}: {error}") from error
-                time.sleep(0.5)
+                self._machine.sleep(0.5)
 
     def _etcdctl(self, hosts: Sequence[str], *arguments: str) -> str:
         where = endpoints(hosts, self.ports.clients)
-        return run(
+        return self._machine.run(
             *("etcdctl", f"--endpoints={where}", "--command-timeout=5s"),
             *(f"--cacert={self._identity / AUTHORITY}", f"--cert={self._identity / CERTIFICATE}"),
             *(f"--key={self._identity / KEY}", *arguments),
@@ -436,24 +382,77 @@ class HostEtcd:
         )
 
 
+def has_data(machine: Machine) -> bool:
+    """Return whether the member has its log and its database. A failed start makes only a database."""
+    return (
+        any(machine.etcd_data.glob("member/wal/*.wal"))
+        and (machine.etcd_data / "member/snap/db").exists()
+    )
+
+
+def settle(machine: Machine) -> None:
+    """Keep the member from ever starting without data. The package's postinst does the same."""
+    if is_ours(machine) and not _is_settled(machine):
+        config_files.save(machine.etcd_settings, _settled(config_files.read(machine.etcd_settings)))
+
+
+def is_ours(machine: Machine) -> bool:
+    """Return whether etcd's settings are those that `begin` or `join` wrote."""
+    return MARK.strip() in config_files.read(machine.etcd_settings)
+
+
+def member_here(machine: Machine, identity: Path) -> HostEtcd | None:
+    """Return the member configured on this host, running or not; None if there is none."""
+    lines = config_files.lines(config_files.read(machine.etcd_settings)) if is_ours(machine) else []
+    pairs = (line.strip().partition("=") for line in lines)
+    settings = {name: value for name, _, value in pairs}
+    if "ETCD_ADVERTISE_CLIENT_URLS" not in settings:
+        return None
+    clients, peers = (
+        urlsplit(settings.get(f"ETCD_{name}_URLS", "").partition(",")[0])
+        for name in ("ADVERTISE_CLIENT", "INITIAL_ADVERTISE_PEER")
+    )
+    ports = Ports(clients.port or CLIENTS, peers.port or PEERS)
+    return HostEtcd(machine, clients.hostname or "", identity, ports)
+
+
+def stop(machine: Machine) -> None:
+    """Stop the member at once. Without a majority, etcd ignores a polite request for 90 seconds."""
+    machine.run("systemctl", "stop", "--no-block", "etcd")
+    with suppress(TerminalError):  # It has no process.
+        machine.run("systemctl", "kill", "--signal=KILL", "etcd")
+    machine.run("systemctl", "stop", "etcd")
+
+
+def set_aside(machine: Machine) -> None:
+    """Stop the member, and move its data to `place_for_former_data`. Raises TerminalError."""
+    stop(machine)
+    settle(machine)
+    if (data := machine.etcd_data / "member").exists():
+        machine.run("mv", "--no-target-directory", data, place_for_former_data(machine))
+        sync(machine.etcd_data)
+
+
+def end(machine: Machine) -> None:
+    """Stop the member for good and delete its data, with which it could never rejoin."""
+    machine.run("systemctl", "disable", "--now", "etcd")
+    _remove_drop_in(machine)
+    shutil.rmtree(machine.etcd_data, ignore_errors=True)
+    _remove_settings(machine)
+    sync(machine.etcd_data.parent, machine.etcd_settings.parent)
+
+
 def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
 
 
-def listens(host: str, port: int) -> bool:
-    """Return whether a host accepts connections at a port."""
-    try:
-        socket.create_connection((host, port), timeout=2).close()
-    except OSError:
-        return False
-    return True
-
-
-def check_room() -> None:
+def check_room(machine: Machine) -> None:
     """Raise TerminalError unless a second member's data fits beside that of this one."""
-    needed = 2 * LOG_FILE_BYTES + sum(file.stat().st_size for file in DATA.glob("member/*/*"))
-    place = next(path for path in (DATA, *DATA.parents) if path.exists())
+    needed = 2 * LOG_FILE_BYTES + sum(
+        file.stat().st_size for file in machine.etcd_data.glob("member/*/*")
+    )
+    place = next(path for path in (machine.etcd_data, *machine.etcd_data.parents) if path.exists())
     if shutil.disk_usage(place).free < needed:
         raise TerminalError(
             f"this needs {format_size(needed)} free in {place}. Make room first: a member that"
@@ -461,13 +460,13 @@ def check_room() -> None:
         )
 
 
-def place_for_former_data() -> Path:
+def place_for_former_data(machine: Machine) -> Path:
     """Return an unused name for a member's former data.
 
     It is inside etcd's directory, so that whatever erases etcd's secrets erases these too.
     """
     number = 1
-    while (place := DATA / f"former-{number}").exists():
+    while (place := machine.etcd_data / f"former-{number}").exists():
         number += 1
     return place
 
@@ -480,8 +479,8 @@ def _settled(text: str) -> str:
     return with_settings(without_settings(text, ["ETCD_INITIAL_CLUSTER"]), changes)
 
 
-def _is_settled() -> bool:
-    text = config_files.read(SETTINGS)
+def _is_settled(machine: Machine) -> bool:
+    text = config_files.read(machine.etcd_settings)
     return text == _settled(text)
 
 
@@ -489,33 +488,37 @@ def _names_for_etcd(text: str) -> set[str]:
     return {name for name in config_files.setting_names(text) if name.startswith("ETCD_")}
 
 
-def _remove_settings() -> None:
+def _remove_settings(machine: Machine) -> None:
     """Remove the member's settings and our mark. Other lines stay, such as Debian's comments."""
-    text = config_files.read(SETTINGS)
+    text = config_files.read(machine.etcd_settings)
     lines = config_files.lines(without_settings(text, _names_for_etcd(text)))
     left = "".join(line for line in lines if MARK.strip() not in line)
-    if left or SETTINGS.is_symlink():
-        config_files.save(SETTINGS, left)
+    if left or machine.etcd_settings.is_symlink():
+        config_files.save(machine.etcd_settings, left)
     else:
-        SETTINGS.unlink(missing_ok=True)
+        machine.etcd_settings.unlink(missing_ok=True)
 
 
-def check_unit() -> None:
+def check_unit(machine: Machine) -> None:
     """Raise UsageError unless etcd's unit is like Debian's.
 
     Another would ignore our settings and start without certificates, and `refuse_others` would not
     see whose data it has.
     """
-    units = [path for directory in UNITS if (path := directory / "etcd.service").exists()]
+    units = [
+        path for directory in machine.unit_dirs if (path := directory / "etcd.service").exists()
+    ]
     if not units:
         raise UsageError("there is no etcd.service here. Debian has it in etcd-server")
-    drop_ins = [path for directory in UNITS for path in directory.glob("etcd.service.d/*.conf")]
+    drop_ins = [
+        path for directory in machine.unit_dirs for path in directory.glob("etcd.service.d/*.conf")
+    ]
     files = filter(Path.exists, (units[0], *drop_ins))
     text = re.sub("%[pN]", "etcd", "\n".join(path.read_text(errors="replace") for path in files))
     needed = {
         "User=etcd": r"User=etcd\s*$",
-        f"EnvironmentFile=-{SETTINGS}": rf"EnvironmentFile=-?{SETTINGS}\s*$",
-        f"Environment=ETCD_DATA_DIR={DATA}": rf"Environment=.*ETCD_DATA_DIR={DATA}\b",
+        f"EnvironmentFile=-{machine.etcd_settings}": rf"EnvironmentFile=-?{machine.etcd_settings}\s*$",
+        f"Environment=ETCD_DATA_DIR={machine.etcd_data}": rf"Environment=.*ETCD_DATA_DIR={machine.etcd_data}\b",
     }
     lacks = [line for line, form in needed.items() if not re.search(rf"(?m)^\s*{form}", text)]
     if lacks:
@@ -525,33 +528,35 @@ def check_unit() -> None:
         )
 
 
-def has_drop_in() -> bool:
+def has_drop_in(machine: Machine) -> bool:
     """Return whether etcd's unit has our drop-in. A copy would hide the package's next version."""
-    return any((directory / DROP_IN).exists() for directory in UNITS)
+    return any((directory / DROP_IN).exists() for directory in machine.unit_dirs)
 
 
-def add_drop_in() -> None:
+def add_drop_in(machine: Machine) -> None:
     """Have etcd wait for this host's address at boot. Raises TerminalError."""
-    write(UNITS[0] / DROP_IN, _DROP_IN_SOURCE.read_text())
-    run("systemctl", "daemon-reload")
+    write(machine.local_units / DROP_IN, _DROP_IN_SOURCE.read_text())
+    machine.run("systemctl", "daemon-reload")
 
 
-def _remove_drop_in() -> None:
+def _remove_drop_in(machine: Machine) -> None:
     """Undo `add_drop_in`, unless the operator has changed the file."""
-    path = UNITS[0] / DROP_IN
+    path = machine.local_units / DROP_IN
     if config_files.read(path) == _DROP_IN_SOURCE.read_text():
         path.unlink()
-        run("systemctl", "daemon-reload")
+        machine.run("systemctl", "daemon-reload")
 
 
-def _has_keys() -> bool:
+def _has_keys(machine: Machine) -> bool:
     """Return whether the etcd that Debian started on this host holds anything."""
-    if not (DATA / "member").exists():
+    if not (machine.etcd_data / "member").exists():
         return False
-    run("systemctl", "start", "etcd")
+    machine.run("systemctl", "start", "etcd")
     where = f"--endpoints=http://127.0.0.1:{CLIENTS}"
     return bool(
-        run("etcdctl", where, "get", "", "--prefix", "--limit=1", "--keys-only", ETCDCTL_API="3")
+        machine.run(
+            "etcdctl", where, "get", "", "--prefix", "--limit=1", "--keys-only", ETCDCTL_API="3"
+        )
     )
 
 
@@ -563,8 +568,8 @@ def _minor_version(text: str) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
-def _name() -> str:
-    return socket.gethostname().partition(".")[0]
+def _name(machine: Machine) -> str:
+    return machine.name().partition(".")[0]
 
 
 def _bracketed(address: str) -> str:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import pwd
-import shutil
-import socket
 import stat
-import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,15 +15,14 @@ from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.quoting import excerpt, quoted
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.mount.mountpoint import resolve
-from sheepfs.runtime import mountinfo
-from sheepfs.runtime.service import SETTINGS_FILE
 from sheepfs.runtime.storage_network import address_in
 from sheephost.devices import devices, encrypted_drives, luks, node_files
 from sheephost.devices.encrypted_drives import LABEL as LABEL
 from sheephost.machine import config_files
-from sheephost.plan.steps import UNITS, Step, missing_programs, run, sync
+from sheephost.machine.files import sync
+from sheephost.machine.machine import Machine
+from sheephost.plan.steps import Step
 from sheephost.system.host_etcd import (
-    CLIENTS,
     DEFAULT_PORTS,
     HostEtcd,
     Ports,
@@ -39,17 +34,10 @@ from sheephost.system.host_etcd import (
 from storaged.store import superblock
 
 USER = "sheepfs"
-IDENTITY = Path("/etc/sheepfs/identity")
-DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
 EXPORT = "sheepfs-export.timer"
 FOLLOW = "sheepfs-follow.service"
 LINGER = "sheepfs-linger.service"
-SYSTEMD = Path("/run/systemd/system")
-"""Exists if systemd has booted the host. Source: sd_booted(3)."""
-FSTAB = Path("/etc/fstab")
-HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
-"""By ProtectHome and PrivateTmp of sheepfs-storaged@.service."""
 _ADD = "To add another: sheepctl drive add"
 
 
@@ -94,71 +82,67 @@ class HostPlan:
 
 
 def check_host(
-    *, keeps_data: bool = True, needs_etcd: bool = True, runs_etcd: bool = False
+    machine: Machine, *, keeps_data: bool = True, needs_etcd: bool = True, runs_etcd: bool = False
 ) -> None:
     """Raise UsageError if this host lacks something that no step provides."""
-    if os.geteuid() != 0:
+    if not machine.is_root():
         raise UsageError("this changes the host: run it as root")
-    if not SYSTEMD.is_dir():
+    if not machine.runtime_units.is_dir():
         raise UsageError("systemd does not run here. `sheepctl quickstart` works without it")
     etcd = ("etcd", "etcdctl") if needs_etcd else ()
     programs = (*etcd, "sheepfs-storaged") if keeps_data else ()
-    missing = missing_programs("systemctl", "sheepfs", *programs)
+    missing = machine.missing_programs("systemctl", "sheepfs", *programs)
     units = ["sheepfs-storaged@.service", "sheepfs-mount@.service", UPKEEP, EXPORT]
-    missing += [u for u in units if not any((directory / u).exists() for directory in UNITS)]
+    missing += [
+        u for u in units if not any((directory / u).exists() for directory in machine.unit_dirs)
+    ]
     if missing:
         raise UsageError(
             f"not installed here: {', '.join(missing)}. Debian has etcd-server and etcd-client; the"
             " packages sheepfs and sheepctl have the rest. After pip, run `sheepctl units`"
         )
     if runs_etcd:
-        check_unit()
+        check_unit(machine)
 
 
-def check_storage(disk: Path | None, network: str) -> None:
+def check_storage(machine: Machine, disk: Path | None, network: str) -> None:
     """Raise SheepError if this host's first storage daemon could not use a drive or a network."""
     if network:
         address_in(network)
-    if disk is not None and disk.absolute() != DISK and not is_used(disk, DISK):
-        check_disk(disk, DISK)
+    if (
+        disk is not None
+        and disk.absolute() != machine.first_place
+        and not is_used(machine, disk, machine.first_place)
+    ):
+        check_disk(machine, disk, machine.first_place)
 
 
-def where_data_goes(disk: Path | None) -> str:
+def where_data_goes(machine: Machine, disk: Path | None) -> str:
     """Say where this host's first storage daemon keeps its data."""
-    if disk is not None and _is_device(disk):
-        return f"This host stores its share of the data on {disk}, mounted at {DISK}."
-    directory = (disk or DISK).resolve()
-    top = next(
-        path for path in (directory, *directory.parents) if is_mounted(path) or not path.name
-    )
+    if disk is not None and machine.is_device(disk):
+        return (
+            f"This host stores its share of the data on {disk}, mounted at {machine.first_place}."
+        )
+    directory = (disk or machine.first_place).resolve()
+    paths = directory, *directory.parents
+    top = next(path for path in paths if is_mounted(machine, path) or not path.name)
     said = f"This host stores its share of the data in {directory}"
     if top.name:
         return f"{said}, on the file system at {top}."
     return (
         f"{said}, on the ROOT file system, which it may fill.\nTo move the data to a drive of its"
-        f" own later: sheepctl drive replace {DISK} DEVICE"
+        f" own later: sheepctl drive replace {machine.first_place} DEVICE"
     )
 
 
-def own_address(hosts: Sequence[str]) -> str | None:
+def own_address(machine: Machine, hosts: Sequence[str]) -> str | None:
     """Return which of these addresses is this host's."""
     for host in hosts:
         # For a local destination, the source address is the same.
         with suppress(TerminalError):
-            if address_towards(host) == host:
+            if machine.address_towards(host) == host:
                 return host
     return None
-
-
-def address_towards(host: str) -> str:
-    """Return the address from which this host talks to another one. Raises TerminalError."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.connect((host, CLIENTS))  # It sends nothing.
-        except OSError as error:
-            raise TerminalError(f"there is no route to {host}: {error.strerror}") from error
-        return str(sock.getsockname()[0])
 
 
 def check_address(text: str) -> str:
@@ -173,6 +157,7 @@ def check_address(text: str) -> str:
 
 
 def steps(
+    machine: Machine,
     plan: HostPlan,
     address: str | None,
     get_identity: Callable[[], None] | None,
@@ -185,74 +170,101 @@ def steps(
         get_identity: writes the host's certificate; None: it has a good one.
         others: hosts that are in the cluster already; empty: this one creates it.
     """
-    yield from member_steps(plan, address, get_identity, others)
-    yield from service_steps(plan, address)
+    yield from member_steps(machine, plan, address, get_identity, others)
+    yield from service_steps(machine, plan, address)
 
 
 def member_steps(
+    machine: Machine,
     plan: HostPlan,
     address: str | None,
     get_identity: Callable[[], None] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
     """Yield the first part of `steps`, after which this host reaches etcd."""
-    yield Step(f"user {USER}", _add_user, _has_user)
+    yield Step(f"user {USER}", partial(_add_user, machine), partial(machine.has_user, USER))
     yield Step(
         "this host's certificate",
-        get_identity or share_identity,
-        lambda: not get_identity and _is_shared(),
+        get_identity or partial(share_identity, machine),
+        lambda: not get_identity and _is_shared(machine),
     )
     if address is not None:
-        etcd = HostEtcd(address, IDENTITY, plan.ports)
+        etcd = HostEtcd(machine, address, machine.identity_dir, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
-        yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
-        yield Step("etcd's wait for the network at boot", add_drop_in, has_drop_in)
-    yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
+        yield Step(f"etcd on {address}", lambda: _start_etcd(machine, etcd, start), etcd.is_running)
+        yield Step(
+            "etcd's wait for the network at boot",
+            partial(add_drop_in, machine),
+            partial(has_drop_in, machine),
+        )
+    yield Step(
+        f"settings in {machine.settings_file}",
+        lambda: _set(machine, plan),
+        lambda: _is_set(machine, plan),
+    )
 
 
-def service_steps(plan: HostPlan, address: str | None) -> Iterator[Step]:
+def service_steps(machine: Machine, plan: HostPlan, address: str | None) -> Iterator[Step]:
     """Yield the rest of `steps`, which starts sheepfs's own programs."""
-    yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
+    yield Step(
+        "its daily upkeep", lambda: _enable(machine, UPKEEP), lambda: _is_active(machine, UPKEEP)
+    )
     if address is not None or (plan.keeps_data and not plan.is_witness):
-        yield Step("hourly metadata exports", lambda: _enable(EXPORT), lambda: _is_active(EXPORT))
+        yield Step(
+            "hourly metadata exports",
+            lambda: _enable(machine, EXPORT),
+            lambda: _is_active(machine, EXPORT),
+        )
     if plan.is_witness:
         # On other hosts, the storage daemons start it.
-        yield Step("its wait at shutdown", lambda: _enable(LINGER), lambda: _is_active(LINGER))
+        yield Step(
+            "its wait at shutdown",
+            lambda: _enable(machine, LINGER),
+            lambda: _is_active(machine, LINGER),
+        )
     else:
-        yield from _storage_and_mount(plan)
+        yield from _storage_and_mount(machine, plan)
     for unit in plan.services:
-        yield _start_client(plan, f"{unit}, as on other hosts", unit)
+        yield _start_client(machine, plan, f"{unit}, as on other hosts", unit)
 
 
-def _start_client(plan: HostPlan, what: str, unit: str) -> Step:
+def _start_client(machine: Machine, plan: HostPlan, what: str, unit: str) -> Step:
     """Return the step for a unit whose start waits until the nodes serve."""
-    in_background = partial(run, "systemctl", "enable", "--now", "--no-block", unit)
-    start = in_background if plan.is_restoring else partial(_enable, unit)
-    return Step(what, start, partial(_is_active, unit))
+    in_background = partial(machine.run, "systemctl", "enable", "--now", "--no-block", unit)
+    start = in_background if plan.is_restoring else partial(_enable, machine, unit)
+    return Step(what, start, partial(_is_active, machine, unit))
 
 
-def _storage_and_mount(plan: HostPlan) -> Iterator[Step]:
+def _storage_and_mount(machine: Machine, plan: HostPlan) -> Iterator[Step]:
     if plan.keeps_data:
-        *prepare, start = _storage(plan.disk)
+        *prepare, start = _storage(machine, plan.disk)
         yield from (*plan.before_mount, *prepare, *plan.before_daemon, start)
     # systemd takes a relative path for one below /, and the unit compares it with the real one.
     mount = resolve(str(plan.mount))
-    unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount).strip()
-    yield _start_client(plan, f"the mount at {mount}", unit)
+    unit = machine.run(
+        "systemd-escape", "--template=sheepfs-mount@.service", "--path", mount
+    ).strip()
+    yield _start_client(machine, plan, f"the mount at {mount}", unit)
 
 
-def _storage(disk: Path | None) -> Iterator[Step]:
-    return storage_steps(disk, DISK)
+def _storage(machine: Machine, disk: Path | None) -> Iterator[Step]:
+    return storage_steps(machine, disk, machine.first_place)
 
 
-def storage_steps(disk: Path | None, place: Path) -> Iterator[Step]:
+def storage_steps(machine: Machine, disk: Path | None, place: Path) -> Iterator[Step]:
     """Yield the steps that put a disk at a data directory; the last one starts its daemon."""
     if disk is not None and disk.absolute() != place:
         yield Step(
-            f"{disk} at {place}", lambda: use_disk(disk, place), lambda: is_used(disk, place)
+            f"{disk} at {place}",
+            lambda: use_disk(machine, disk, place),
+            lambda: is_used(machine, disk, place),
         )
     unit = unit_of(place)
-    yield Step("the storage daemon", lambda: _start_daemon(place, unit), lambda: _is_active(unit))
+    yield Step(
+        "the storage daemon",
+        lambda: _start_daemon(machine, place, unit),
+        lambda: _is_active(machine, unit),
+    )
 
 
 def unit_of(place: Path) -> str:
@@ -260,74 +272,76 @@ def unit_of(place: Path) -> str:
     return f"sheepfs-storaged@{place.name}"
 
 
-def share_identity() -> None:
+def share_identity(machine: Machine) -> None:
     """Let the storage daemon and etcd read the certificate, and nobody else."""
-    shutil.chown(IDENTITY, "root", USER)
-    IDENTITY.chmod(0o750)
-    for file in IDENTITY.iterdir():
-        shutil.chown(file, "root", USER)
-    (IDENTITY / KEY).chmod(0o640)
-    sync(*IDENTITY.iterdir(), IDENTITY)
+    machine.set_owner(machine.identity_dir, "root", USER)
+    machine.identity_dir.chmod(0o750)
+    for file in machine.identity_dir.iterdir():
+        machine.set_owner(file, "root", USER)
+    (machine.identity_dir / KEY).chmod(0o640)
+    sync(*machine.identity_dir.iterdir(), machine.identity_dir)
 
 
-def has_identity() -> bool:
+def has_identity(machine: Machine) -> bool:
     """Return whether all files of this host's identity are there; they are written one by one."""
-    return all((IDENTITY / file).exists() for file in (KEY, CERTIFICATE, AUTHORITY))
+    return all((machine.identity_dir / file).exists() for file in (KEY, CERTIFICATE, AUTHORITY))
 
 
-def _is_shared() -> bool:
+def _is_shared(machine: Machine) -> bool:
     """Return whether `share_identity` got to its last change."""
-    return has_identity() and bool((IDENTITY / KEY).stat().st_mode & stat.S_IRGRP)
+    return has_identity(machine) and bool(
+        (machine.identity_dir / KEY).stat().st_mode & stat.S_IRGRP
+    )
 
 
-def _has_user() -> bool:
-    try:
-        pwd.getpwnam(USER)
-    except KeyError:
-        return False
-    return True
+def _add_user(machine: Machine) -> None:
+    machine.run(
+        "useradd",
+        "--system",
+        "--home-dir",
+        machine.first_place.parent,
+        "--shell",
+        "/usr/sbin/nologin",
+        USER,
+    )
 
 
-def _add_user() -> None:
-    run("useradd", "--system", "--home-dir", DISK.parent, "--shell", "/usr/sbin/nologin", USER)
-
-
-def _start_etcd(etcd: HostEtcd, start: Callable[[], None]) -> None:
+def _start_etcd(machine: Machine, etcd: HostEtcd, start: Callable[[], None]) -> None:
     etcd.refuse_others()
-    run("usermod", "--append", "--groups", USER, "etcd")
+    machine.run("usermod", "--append", "--groups", USER, "etcd")
     start()
 
 
-def _settings(plan: HostPlan) -> dict[str, str]:
+def _settings(machine: Machine, plan: HostPlan) -> dict[str, str]:
     return {
         "SHEEPFS_ETCD": plan.etcd,
         "SHEEPFS_CLUSTER": plan.cluster,
-        "SHEEPFS_IDENTITY": str(IDENTITY),
+        "SHEEPFS_IDENTITY": str(machine.identity_dir),
         **({"SHEEPFS_RACK": plan.rack} if plan.rack else {}),
         **({"SHEEPFS_NETWORK": plan.network} if plan.network else {}),
     }
 
 
-def _is_set(plan: HostPlan) -> bool:
-    text = config_files.read(Path(SETTINGS_FILE))
-    return text == config_files.with_settings(text, _settings(plan))
+def _is_set(machine: Machine, plan: HostPlan) -> bool:
+    text = config_files.read(machine.settings_file)
+    return text == config_files.with_settings(text, _settings(machine, plan))
 
 
-def _set(plan: HostPlan) -> None:
-    change_settings(_settings(plan))
+def _set(machine: Machine, plan: HostPlan) -> None:
+    change_settings(machine, _settings(machine, plan))
 
 
-def change_settings(settings: Mapping[str, str]) -> None:
+def change_settings(machine: Machine, settings: Mapping[str, str]) -> None:
     """Change some settings of this host's programs; the rest stays. Raises TerminalError."""
-    path = Path(SETTINGS_FILE)
+    path = machine.settings_file
     config_files.save(path, config_files.with_settings(config_files.read(path), settings))
 
 
-def is_used(disk: Path, place: Path) -> bool:
+def is_used(machine: Machine, disk: Path, place: Path) -> bool:
     """Return whether a disk or directory is the one at a data directory."""
-    if disk.is_block_device():
-        device = encrypted_drives.own_mapping(disk) or disk
-        return os.path.ismount(place) and place.stat().st_dev == device.stat().st_rdev
+    if machine.is_device(disk):
+        device = encrypted_drives.own_mapping(machine, disk) or disk
+        return machine.mounted_device(place) == machine.device_number(device)
     return os.path.islink(place) and os.path.realpath(place) == os.path.realpath(disk)
 
 
@@ -336,72 +350,72 @@ def has_node(directory: Path) -> bool:
     return os.path.exists(directory / superblock.NAME)
 
 
-def is_formatted(disk: Path) -> bool:
+def is_formatted(machine: Machine, disk: Path) -> bool:
     """Return whether a path is a block device that sheepctl has formatted, encrypted or not."""
-    if header := header_of(disk):
+    if header := header_of(machine, disk):
         return encrypted_drives.is_ours(header) and not encrypted_drives.is_unfinished(header)
-    return _is_device(disk) and _is_ours(_signatures(disk))
+    return machine.is_device(disk) and _is_ours(_signatures(machine, disk))
 
 
-def header_of(disk: Path) -> luks.Header | None:
+def header_of(machine: Machine, disk: Path) -> luks.Header | None:
     """Return the header of an encrypted block device; else None. Raises SheepError."""
-    is_luks = _is_device(disk) and encrypted_drives.is_luks(_signatures(disk))
-    return luks.read_header(disk) if is_luks else None
+    is_luks = machine.is_device(disk) and encrypted_drives.is_luks(_signatures(machine, disk))
+    return luks.read_header(machine, disk) if is_luks else None
 
 
-def needs_format(disk: Path) -> bool:
+def needs_format(machine: Machine, disk: Path) -> bool:
     """Return whether `use_disk` would format a path: it is a block device without a signature."""
-    return _is_device(disk) and not _signatures(disk)
+    return machine.is_device(disk) and not _signatures(machine, disk)
 
 
-def is_running(place: Path) -> bool:
+def is_running(machine: Machine, place: Path) -> bool:
     """Return whether the daemon of a data directory has started, and still runs."""
-    return _is_active(unit_of(place))
+    return _is_active(machine, unit_of(place))
 
 
-def is_mounted(place: Path) -> bool:
+def is_mounted(machine: Machine, place: Path) -> bool:
     """Return whether a path is a mount point, without touching a drive that may have failed."""
-    return place.parent.resolve() / place.name in mountinfo.by_path()
+    return place.parent.resolve() / place.name in {mount.path for mount in machine.mounts()}
 
 
-def unmount(place: Path) -> None:
+def unmount(machine: Machine, place: Path) -> None:
     """Unmount whatever is mounted at a path. Raises TerminalError."""
-    if is_mounted(place):
+    if is_mounted(machine, place):
         # Lazily, because this host's mount may still have files open for its local reads.
-        run("umount", "--lazy", "--no-canonicalize", place.parent.resolve() / place.name)
+        machine.run("umount", "--lazy", "--no-canonicalize", place.parent.resolve() / place.name)
 
 
-def unlist(place: Path) -> None:
+def unlist(machine: Machine, place: Path) -> None:
     """Remove the lines of a mount point from fstab, and lock its drive. Raises TerminalError."""
-    lines = config_files.lines(config_files.read(FSTAB))
+    lines = config_files.lines(config_files.read(machine.fstab))
     kept = [line for line in lines if list(map(Path, config_files.fields(line)[1:2])) != [place]]
     for line in set(lines).difference(kept):
-        encrypted_drives.detach(config_files.fields(line)[0])
+        encrypted_drives.detach(machine, config_files.fields(line)[0])
     if kept != lines:
-        config_files.save(FSTAB, "".join(kept))
-    run("systemctl", "daemon-reload")
+        config_files.save(machine.fstab, "".join(kept))
+    machine.run("systemctl", "daemon-reload")
 
 
-def listed_places(disk: Path) -> dict[Path, bool]:
+def listed_places(machine: Machine, disk: Path) -> dict[Path, bool]:
     """Return the mount points in fstab, and for each whether it is this disk's."""
-    rows = [words for words in config_files.rows(FSTAB) if len(words) > 1]
+    rows = [words for words in config_files.rows(machine.fstab) if len(words) > 1]
     # The name of an encrypted drive's mapping has the UUID of its header.
-    disk = encrypted_drives.drive_below(disk)
-    uuid = _uuid(disk) if is_formatted(disk) else ""
+    disk = encrypted_drives.drive_below(machine, disk)
+    uuid = _uuid(machine, disk) if is_formatted(machine, disk) else ""
     return {Path(at): bool(uuid) and uuid in what for what, at, *_ in rows}
 
 
-def check_disk(disk: Path, place: Path) -> None:
+def check_disk(machine: Machine, disk: Path, place: Path) -> None:
     """Raise UsageError if a disk or directory cannot be put at a data directory."""
     if not disk.exists():
         raise UsageError(f"there is no {disk}")
-    if not _is_device(disk):
-        _check_directory(disk, place)
+    if not machine.is_device(disk):
+        _check_directory(machine, disk, place)
         return
-    if place.is_mount():
+    if machine.mounted_device(place) is not None:
         raise UsageError(
             f"another drive is mounted at {place}: to use {disk}, umount {quoted(place)} and remove"
-            f" its line from {FSTAB}. {_ADD} {quoted(disk)}"
+            f" its line from {machine.fstab}. {_ADD} {quoted(disk)}"
         )
     if place.exists() and any(place.iterdir()):
         raise UsageError(
@@ -409,47 +423,49 @@ def check_disk(disk: Path, place: Path) -> None:
             f" sheepctl drive replace {quoted(place)} {quoted(disk)}. If the host is in no cluster"
             " any more, `sheepctl host reset` erases it"
         )
-    _check_unused(disk)
-    listed = listed_places(disk)
+    _check_unused(machine, disk)
+    listed = listed_places(machine, disk)
     if not listed.get(place, True):
-        raise UsageError(f"{FSTAB} has another drive at {place}: mount that, or remove its line")
+        raise UsageError(
+            f"{machine.fstab} has another drive at {place}: mount that, or remove its line"
+        )
     if elsewhere := [at for at, is_its in listed.items() if is_its and at != place]:
         raise UsageError(
-            f"{FSTAB} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
+            f"{machine.fstab} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
         )
 
 
-def _check_unused(device: Path) -> None:
-    signatures = _signatures(device)
+def _check_unused(machine: Machine, device: Path) -> None:
+    signatures = _signatures(machine, device)
     if _is_ours(signatures):
         return
-    if header := header_of(device):
-        encrypted_drives.refuse_administrators(device, header)
+    if header := header_of(machine, device):
+        encrypted_drives.refuse_administrators(machine, device, header)
         if encrypted_drives.is_ours(header):
             return
         raise UsageError(
-            f"{devices.describe(device)} is encrypted, and may have a node's data. Unlock it with"
+            f"{devices.describe(machine, device)} is encrypted, and may have a node's data. Unlock it with"
             f" `cryptsetup open {quoted(device)} NAME --key-file FILE`, add it to /etc/crypttab,"
             " and name /dev/mapper/NAME instead. Only if nothing on it is needed: wipefs --all"
             f" {quoted(device)}"
         )
-    if devices.is_busy(device):
+    if machine.is_busy(device):
         raise UsageError(
-            f"{devices.describe(device)} is in use: it is mounted, or is swap, or is part of"
+            f"{devices.describe(machine, device)} is in use: it is mounted, or is swap, or is part of"
             " another device. `lsblk -o NAME,SIZE,SERIAL,MOUNTPOINT` lists this host's drives"
         )
     if signatures:
         raise UsageError(
-            f"{devices.describe(device)} is in use, or was: {', '.join(dict.fromkeys(signatures))}."
+            f"{devices.describe(machine, device)} is in use, or was: {', '.join(dict.fromkeys(signatures))}."
             f" If nothing on it is needed: wipefs --all {quoted(device)}"
         )
 
 
-def _check_directory(disk: Path, place: Path) -> None:
+def _check_directory(machine: Machine, disk: Path, place: Path) -> None:
     is_empty = disk.is_dir() and {file.name for file in disk.iterdir()} <= {"lost+found"}
     if not (is_empty or has_node(disk)):
         raise UsageError(f"{disk} is neither an empty directory nor a drive")
-    if hidden := [top for top in HIDDEN if disk.resolve().is_relative_to(top)]:
+    if hidden := [top for top in machine.hidden_dirs if disk.resolve().is_relative_to(top)]:
         raise UsageError(
             f"systemd hides {hidden[0]} from storage daemons: take a directory elsewhere, such as"
             " in /srv"
@@ -460,7 +476,7 @@ def _check_directory(disk: Path, place: Path) -> None:
         )
 
 
-def use_disk(disk: Path, place: Path | None = None) -> None:
+def use_disk(machine: Machine, disk: Path, place: Path | None = None) -> None:
     """Use a disk, or an empty directory, for this host's data.
 
     Args:
@@ -470,30 +486,32 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
         UsageError: something is on it, or this host has data elsewhere.
         TerminalError: it cannot be formatted or mounted.
     """
-    place, disk = place or DISK, encrypted_drives.drive_below(disk)
-    check_disk(disk, place)
+    place, disk = place or machine.first_place, encrypted_drives.drive_below(machine, disk)
+    check_disk(machine, disk, place)
     place.parent.mkdir(parents=True, exist_ok=True)
-    if not _is_device(disk):
+    if not machine.is_device(disk):
         place.symlink_to(disk.resolve())
         return
-    if needs_format(disk):
-        run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
-    source = encrypted_drives.attach(disk) if header_of(disk) else f"UUID={_uuid(disk)}"
+    if needs_format(machine, disk):
+        machine.run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
+    source = (
+        encrypted_drives.attach(machine, disk)
+        if header_of(machine, disk)
+        else f"UUID={_uuid(machine, disk)}"
+    )
     place.mkdir(exist_ok=True)
-    if place not in listed_places(disk):
+    if place not in listed_places(machine, disk):
         line = f"{source} {place} ext4 noatime,nofail 0 2"
-        config_files.save(FSTAB, config_files.with_line(config_files.read(FSTAB), line))
-    run("systemctl", "daemon-reload")
-    run("mount", place)
+        config_files.save(
+            machine.fstab, config_files.with_line(config_files.read(machine.fstab), line)
+        )
+    machine.run("systemctl", "daemon-reload")
+    machine.run("mount", place)
 
 
-def _is_device(disk: Path) -> bool:
-    return disk.exists() and stat.S_ISBLK(disk.stat().st_mode)
-
-
-def _signatures(disk: Path) -> list[str]:
+def _signatures(machine: Machine, disk: Path) -> list[str]:
     # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
-    found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
+    found = machine.run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
     return [" ".join(line.split()) for line in found if line.strip()]
 
 
@@ -501,42 +519,41 @@ def _is_ours(signatures: Sequence[str]) -> bool:
     return list(signatures) == [f"ext4 {LABEL}"]
 
 
-def _uuid(disk: Path) -> str:
-    if header := header_of(disk):
+def _uuid(machine: Machine, disk: Path) -> str:
+    if header := header_of(machine, disk):
         return header.uuid
-    return run("blkid", "-s", "UUID", "-o", "value", disk).strip()
+    return machine.run("blkid", "-s", "UUID", "-o", "value", disk).strip()
 
 
-def _start_daemon(place: Path, unit: str) -> None:
+def _start_daemon(machine: Machine, place: Path, unit: str) -> None:
     place.mkdir(parents=True, exist_ok=True)
-    shutil.chown(place, USER, USER)
+    machine.set_owner(place, USER, USER)
     if has_node(place):
         # After a reinstall of the host, the user may have another number.
-        _give_to_user(place)
+        _give_to_user(machine, place)
     # Without its link or mount point, the daemon would come back as a new, empty node.
     sync(place, place.parent, place.parent.parent)
-    _enable(unit)
+    _enable(machine, unit)
 
 
-def _give_to_user(place: Path) -> None:
+def _give_to_user(machine: Machine, place: Path) -> None:
     """Give a node's files the owner of their directory. Other files there keep theirs."""
     try:
         owner, exports = place.stat(), place.resolve() / "metadata"
-        for entry in node_files.own_entries(place):
+        for entry in node_files.own_entries(machine, place):
             if not entry.is_relative_to(exports):  # These are root's.
                 os.lchown(entry, owner.st_uid, owner.st_gid)
     except OSError as error:
         raise TerminalError(f"cannot change the owner in {place}: {error.strerror}") from error
 
 
-def _enable(unit: str) -> None:
+def _enable(machine: Machine, unit: str) -> None:
     try:
-        run("systemctl", "enable", "--now", unit)
+        machine.run("systemctl", "enable", "--now", unit)
     except TerminalError as error:
-        log = run("journalctl", "--no-pager", "--lines=5", "--output=cat", "--unit", unit)
+        log = machine.run("journalctl", "--no-pager", "--lines=5", "--output=cat", "--unit", unit)
         raise TerminalError(f"{error}\n{log.strip()}") from error
 
 
-def _is_active(unit: str) -> bool:
-    state = ["systemctl", "is-active", "--quiet", unit]
-    return subprocess.run(state, check=False).returncode == 0
+def _is_active(machine: Machine, unit: str) -> bool:
+    return machine.execute(["systemctl", "is-active", "--quiet", unit]).returncode == 0

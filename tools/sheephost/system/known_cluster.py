@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.admin.backup.schedules.status import services as scheduler_hosts
-from sheepfs.admin.base.client import open_client
-from sheepfs.admin.base.session import Address, Session, Where, open_session
+from sheepfs.admin.base.session import Address, Session, Where
 from sheepfs.admin.health.alerts.status import service_hosts
 from sheepfs.admin.nodes.drive_states import Drive
 from sheepfs.admin.nodes.drives import drives_with
@@ -19,6 +17,7 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.metadata.etcd_errors import DeniedError
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery.hold import running_nodes
+from sheephost.machine.machine import Machine
 from sheephost.system.host_etcd import endpoints
 
 ALERTS, SCHEDULER = "sheepfs-alerts.service", "sheepfs-scheduler.service"
@@ -43,13 +42,13 @@ class KnownCluster(NamedTuple):
     is_restoring: bool = False
 
 
-async def look_at_cluster(where: Where) -> KnownCluster:
+async def look_at_cluster(machine: Machine, where: Where) -> KnownCluster:
     """Read these facts from etcd, which a join token may do. Raises SheepError."""
-    async with open_client(where) as client:
+    async with machine.open_client(where) as client:
         session = client.session
         found = await session.cluster_map()
         drives = (await drives_with(session, found, {})).values()
-        own = [drive for drive in drives if drive.host == socket.gethostname()]
+        own = [drive for drive in drives if drive.host == machine.name()]
         absent = [drive for drive in own if found.nodes[drive.node].state is NodeState.DOWN]
         if found.awaits_saved_maps:
             alive = {node.id for node in await running_nodes(session.store, session.keys)}
@@ -80,7 +79,7 @@ async def removed_nodes(session: Session) -> set[int]:
     return removed - (await session.cluster_map()).nodes.keys()
 
 
-async def with_current_members(where: Where) -> Address:
+async def with_current_members(machine: Machine, where: Where) -> Address:
     """Return where etcd is now. Raises SheepError.
 
     A host's settings name a replaced member until the daily upkeep. A command that went by them
@@ -90,7 +89,7 @@ async def with_current_members(where: Where) -> Address:
     hosts: Sequence[str] = [endpoint.host.strip("[]") for endpoint in given]
     if where.etcd != endpoints(hosts, given[0].port):
         return Address(where.etcd, where.cluster)  # The operator has set up this etcd.
-    async with open_session(where) as session:
+    async with machine.open_session(where) as session:
         members = await session.store.members()
     # If no member has a known address, the endpoints are aliases, which may be the only way in.
     if any(host in member.hosts for member in members for host in hosts):

@@ -17,6 +17,7 @@ from sheepfs.admin.nodes.etcd_health import stop_obstacles
 from sheepfs.admin.nodes.host_states import Host
 from sheepfs.admin.nodes.hosts import hosts_with
 from sheepfs.admin.nodes.nodes import say_without, silent_nodes, without_now
+from sheephost.machine.machine import Machine
 from sheephost.system.enrollment import host_name
 from sheephost.system.host_plan import own_address
 
@@ -50,7 +51,7 @@ class RestartCheck(NamedTuple):
     stall: str = ""
 
 
-async def check_restart(session: Session) -> RestartCheck:
+async def check_restart(machine: Machine, session: Session) -> RestartCheck:
     """Ask all nodes and etcd's members. Raises NO_ANSWER."""
     # Read first: an announcement ends when its host has stopped, which the nodes then show.
     stopping, _ = await session.store.list(session.keys.stopping)
@@ -61,7 +62,7 @@ async def check_restart(session: Session) -> RestartCheck:
     troubles += [f"node {node} has not rejoined" for node in sorted(silent_nodes(found, reports))]
 
     hosts = await hosts_with(session, found, reports, names={})
-    me = _this_host(hosts)
+    me = _this_host(machine, hosts)
     after = without_now(found, reports, me.nodes)
     objections = [f"the host at {kv.value.decode()} is shutting down" for kv in stopping]
     objections += [f"{h.name} is in maintenance" for h in hosts if h.maintenance_s and h != me]
@@ -77,7 +78,7 @@ def blocking(findings: Sequence[Finding]) -> list[Finding]:
     return [each for each in findings if each.severity == DOWN or each.code in codes]
 
 
-def _this_host(hosts: Collection[Host]) -> Host:
-    here = [host for host in hosts if host.address and own_address([host.address])]
-    named = [host for host in hosts if host.name == host_name()]
-    return next(iter(here + named), Host(host_name(), ""))
+def _this_host(machine: Machine, hosts: Collection[Host]) -> Host:
+    here = [host for host in hosts if host.address and own_address(machine, [host.address])]
+    named = [host for host in hosts if host.name == host_name(machine)]
+    return next(iter(here + named), Host(host_name(machine), ""))

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from sheepfs.admin.base.session import Session
 from sheepfs.metadata.work_records import RESTART
-from sheephost.plan.unfinished import Work, work_record
+from sheephost.plan.unfinished import Work, record_on
 
 
 class Turn(Work):
@@ -20,7 +20,7 @@ class Turn(Work):
     Args:
         machine: tells apart procedures that have the same host name.
         lasts_s: ignored, since a turn does not expire.
-        command, arguments, subject: see `work_record`.
+        command, arguments, subject: see `record_on`.
     """
 
     def __init__(
@@ -33,5 +33,5 @@ class Turn(Work):
         arguments: Sequence[object] = (),
         subject: str = "",
     ) -> None:
-        mine = replace(work_record(command, arguments, subject), host=host, machine=machine)
+        mine = replace(record_on(host, command, arguments, subject), machine=machine)
         super().__init__(session, mine, session.keys.restart_turn)

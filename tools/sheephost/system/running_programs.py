@@ -10,13 +10,11 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
-import trio
-
 import sheepfs
 from sheepfs.core.errors import TerminalError
-from sheepfs.mount import keeper, mountpoint, worker_paths
-from sheephost.plan.steps import UNITS, run
-from sheephost.system.host_etcd import HostEtcd
+from sheepfs.mount import keeper, worker_paths
+from sheephost.machine.machine import Machine
+from sheephost.system import host_etcd
 
 ETCD = "etcd.service"
 NODES = "sheepfs-storaged@*.service"
@@ -29,7 +27,6 @@ STAGES = (
     tuple(f"sheepfs-{name}.service" for name in _SERVICES),
 )
 """Patterns of units, in the order of their restart. Each stage needs those before it."""
-APT_LOCK = Path("/var/lib/dpkg/lock-frontend")
 _DELETED = " (deleted)"
 _INSTALLATION = Path(sheepfs.__file__).parent
 
@@ -45,12 +42,12 @@ class Program(NamedTuple):
     pid: int
 
 
-def programs(patterns: Sequence[str]) -> list[Program]:
+def programs(machine: Machine, patterns: Sequence[str]) -> list[Program]:
     """Return the services with such names. An etcd that the operator has set up is left out."""
-    patterns = [each for each in patterns if each != ETCD or HostEtcd.is_ours()]
+    patterns = [each for each in patterns if each != ETCD or host_etcd.is_ours(machine)]
     if not patterns:
         return []
-    shown = run("systemctl", "show", "--property=Id,ActiveState,MainPID", "--", *patterns)
+    shown = machine.run("systemctl", "show", "--property=Id,ActiveState,MainPID", "--", *patterns)
     found = []
     for block in filter(str.strip, shown.split("\n\n")):
         unit = dict(line.split("=", 1) for line in block.splitlines())
@@ -60,43 +57,47 @@ def programs(patterns: Sequence[str]) -> list[Program]:
     return sorted(found)
 
 
-def enabled(patterns: Sequence[str]) -> list[str]:
+def enabled(machine: Machine, patterns: Sequence[str]) -> list[str]:
     """Return the services with such names that start at boot."""
-    patterns = [each for each in patterns if each != ETCD or HostEtcd.is_ours()]
-    names = {link.name for each in patterns for link in UNITS[0].glob(f"*.wants/{each}")}
+    patterns = [each for each in patterns if each != ETCD or host_etcd.is_ours(machine)]
+    names = {link.name for each in patterns for link in machine.local_units.glob(f"*.wants/{each}")}
     # Masking a unit leaves its link.
-    return sorted(name for name in names if (UNITS[0] / name).resolve() != Path(os.devnull))
+    return sorted(
+        name for name in names if (machine.local_units / name).resolve() != Path(os.devnull)
+    )
 
 
-def is_outdated(program: Program) -> bool:
+def is_outdated(machine: Machine, program: Program) -> bool:
     """Return whether a running program's code has been replaced. Raises TerminalError.
 
     A mount's workers count. Its keepers do not, since they outlive every restart.
     """
-    pids = program.pid, *filter(None, _workers_of(program.unit).values())
-    return any(_runs_replaced_code(program.unit, pid) for pid in pids)
+    pids = program.pid, *filter(None, _workers_of(machine, program.unit).values())
+    return any(_runs_replaced_code(machine, program.unit, pid) for pid in pids)
 
 
-def lagging_worker(program: Program) -> str:
+def lagging_worker(machine: Machine, program: Program) -> str:
     """Return the path of a worker that a restarted mount has not replaced yet; empty if none.
 
     A mount reports that it is ready even if a worker has kept its old process.
     """
-    for path, pid in _workers_of(program.unit).items():
+    for path, pid in _workers_of(machine, program.unit).items():
         try:
-            if not pid or _start_ticks(_process(pid)) < _start_ticks(_process(program.pid)):
+            if not pid or _start_ticks(_process(machine, pid)) < _start_ticks(
+                _process(machine, program.pid)
+            ):
                 return path
         except (FileNotFoundError, ProcessLookupError):
             return path  # One of the two has just ended, so look again.
     return ""
 
 
-def _workers_of(unit: str) -> dict[str, int]:
+def _workers_of(machine: Machine, unit: str) -> dict[str, int]:
     """Return the process of each worker of a mount, by its path; 0 if none is known."""
     if not fnmatch(unit, MOUNTS):
         return {}
     front, found = _mount_point_of(unit), {}
-    for path, connection in sorted(mountpoint.connections().items()):
+    for path, connection in sorted(machine.disk_mounts().items()):
         if path != front and worker_paths.front_of(path) == front:
             with keeper.journal_of(connection) as journal:
                 found[path] = 0 if journal is None else keeper.server(journal)
@@ -110,12 +111,12 @@ def _mount_point_of(unit: str) -> str:
     return f"/{os.fsdecode(plain)}"
 
 
-def _process(pid: int) -> Path:
-    return Path(f"/proc/{pid}")
+def _process(machine: Machine, pid: int) -> Path:
+    return machine.proc / str(pid)
 
 
-def _runs_replaced_code(unit: str, pid: int) -> bool:
-    process = _process(pid)
+def _runs_replaced_code(machine: Machine, unit: str, pid: int) -> bool:
+    process = _process(machine, pid)
     try:
         return _uses_deleted_code(process) or (unit != ETCD and _predates_source(process))
     except (FileNotFoundError, ProcessLookupError):
@@ -146,10 +147,10 @@ def _start_ticks(process: Path) -> int:
     return int((process / "stat").read_text().rpartition(")")[2].split()[19])
 
 
-def is_installing() -> bool:
+def is_installing(machine: Machine) -> bool:
     """Return whether apt or dpkg runs. A program that started now might find half of its files."""
     try:
-        with APT_LOCK.open("rb") as lock:
+        with machine.apt_lock.open("rb") as lock:
             os.lockf(lock.fileno(), os.F_TEST, 0)
     except FileNotFoundError:
         return False
@@ -158,21 +159,21 @@ def is_installing() -> bool:
     return False
 
 
-async def restart(units: Sequence[str]) -> None:
+async def restart(machine: Machine, units: Sequence[str]) -> None:
     """Restart services together, and wait until they are ready. Raises TerminalError.
 
     Cancellation: systemd goes on with the restart.
     """
-    await _systemctl("restart", units)
+    await _systemctl(machine, "restart", units)
 
 
-async def start(units: Sequence[str]) -> None:
+async def start(machine: Machine, units: Sequence[str]) -> None:
     """Like `restart`, but it leaves alone what runs or is starting."""
-    await _systemctl("start", units)
+    await _systemctl(machine, "start", units)
 
 
-async def _systemctl(verb: str, units: Sequence[str]) -> None:
+async def _systemctl(machine: Machine, verb: str, units: Sequence[str]) -> None:
     line = ["systemctl", verb, "--", *units]
-    done = await trio.run_process(line, capture_stderr=True, check=False)
+    done = await machine.execute_async(line)
     if done.returncode:
-        raise TerminalError(" ".join(done.stderr.decode(errors="replace").split()).rstrip("."))
+        raise TerminalError(" ".join(done.stderr.split()).rstrip("."))

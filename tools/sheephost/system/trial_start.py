@@ -11,43 +11,41 @@ from __future__ import annotations
 
 from contextlib import suppress
 from fnmatch import fnmatch
-from pathlib import Path
 
 import trio
 
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.quoting import printable
 from sheepfs.runtime.host_settings import TRIAL_VARIABLE
-from sheephost.plan.steps import run, write
+from sheephost.machine.files import write
+from sheephost.machine.machine import Machine
 from sheephost.system import running_programs
 
-RUNTIME_UNITS = Path("/run/systemd/system")
-OUTPUT = Path("/run/sheepctl-trial.log")
 TIMEOUT_S = 180
 _DIRECTORY = "sheepfs-trial"
 """Below /run. systemd makes and removes it."""
 
 
-async def try_unit(unit: str) -> None:
+async def try_unit(machine: Machine, unit: str) -> None:
     """Return if a new process of this unit can start. Raises TerminalError with the cause."""
     # The same instance, so that %i and %f mean the same.
     trial = f"sheepfs-trial@{unit.partition('@')[2]}"
-    file = RUNTIME_UNITS / trial
-    _remove(trial)  # A killed command may have left it.
+    file = machine.runtime_units / trial
+    _remove(machine, trial)  # A killed command may have left it.
     try:
-        write(file, trial_unit(unit, run("systemctl", "cat", "--", unit)))
-        await running_programs.start([trial])
+        write(file, trial_unit(machine, unit, machine.run("systemctl", "cat", "--", unit)))
+        await running_programs.start(machine, [trial])
     except TerminalError as error:
         raise TerminalError(
             f"the installed version of {unit} does not start, so it was not restarted:"
-            f" {_last_output() or error}"
+            f" {_last_output(machine) or error}"
         ) from error
     finally:
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(_remove, trial)
+            await trio.to_thread.run_sync(_remove, machine, trial)
 
 
-def trial_unit(unit: str, definition: str) -> str:
+def trial_unit(machine: Machine, unit: str, definition: str) -> str:
     """Return the text of a trial's unit.
 
     Args:
@@ -84,25 +82,28 @@ def trial_unit(unit: str, definition: str) -> str:
             f"Environment={TRIAL_VARIABLE}=/run/{_DIRECTORY}",
             # The program finds its settings files by this name.
             "Environment=SHEEPFS_UNIT=" + unit.partition("@")[0] + "@%i.service",
-            f"StandardOutput=append:{OUTPUT}",
+            f"StandardOutput=append:{machine.trial_log}",
             "StandardError=inherit",
             "",
         ]
     )
 
 
-def _last_output() -> str:
+def _last_output(machine: Machine) -> str:
     """Return the trial's last line. A traceback and an error message both end with the cause."""
     with suppress(OSError):
         # Python draws a frame around the traceback of a group of exceptions.
-        lines = [line.strip(" |+-") for line in OUTPUT.read_text(errors="replace").splitlines()]
+        lines = [
+            line.strip(" |+-")
+            for line in machine.trial_log.read_text(errors="replace").splitlines()
+        ]
         return printable(next(filter(None, reversed(lines)), ""))
     return ""
 
 
-def _remove(trial: str) -> None:
-    if (RUNTIME_UNITS / trial).exists():
+def _remove(machine: Machine, trial: str) -> None:
+    if (machine.runtime_units / trial).exists():
         with suppress(TerminalError):
-            run("systemctl", "stop", "--", trial)
-        (RUNTIME_UNITS / trial).unlink()
-    OUTPUT.unlink(missing_ok=True)
+            machine.run("systemctl", "stop", "--", trial)
+        (machine.runtime_units / trial).unlink()
+    machine.trial_log.unlink(missing_ok=True)
