@@ -15,21 +15,29 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from operator import attrgetter
 from types import ModuleType
 from typing import Any
 
 
-def redirect(moved: Mapping[str, str]) -> None:
-    """Serve the old paths of a package's modules; called by its `__init__`."""
-    sys.meta_path.insert(0, Finder(moved))
+def redirect(moved: Mapping[str, str], adapters: Mapping[str, str] = {}) -> None:
+    """Serve the old paths of a package's modules; called by its `__init__`.
+
+    Args:
+        adapters: for a package whose functions take other arguments than at their old paths:
+            package -> the `module:function` that makes the released form of each of its names.
+    """
+    sys.meta_path.insert(0, Finder(moved, adapters))
 
 
 class Finder:
     """The import system asks it for each module, and it answers for the old paths of its table."""
 
-    def __init__(self, moved: Mapping[str, str]) -> None:
+    def __init__(self, moved: Mapping[str, str], adapters: Mapping[str, str] = {}) -> None:
+        self._adapters = adapters
         self._modules: dict[str, str] = {}
         self._names: dict[str, dict[str, str]] = {}
         for old, new in moved.items():
@@ -45,8 +53,13 @@ class Finder:
     ) -> ModuleSpec | None:
         loader: Any
         names = self._names.get(module, {})
-        if new := self._new_path(module):
-            loader = _SameModule(new, names)
+        new = self._new_path(module)
+        if new and new.partition(".")[0] in self._adapters:
+            loader = _WithMovedNames(None, partial(self._look_up, module, new))
+            return ModuleSpec(module, loader)
+        look_up = partial(self._look_up, module, None)
+        if new:
+            loader = _SameModule(new, look_up if names else None)
             return ModuleSpec(module, loader)
         if path is None or not (names or module in self._packages):
             return None
@@ -56,7 +69,7 @@ class Finder:
             spec = ModuleSpec(module, None, is_package=module in self._packages)
         elif not names:
             return spec
-        loader = _WithMovedNames(spec.loader, names)
+        loader = _WithMovedNames(spec.loader, look_up)
         spec.loader = loader
         return spec
 
@@ -69,29 +82,43 @@ class Finder:
             return f"{new_folder}.{name}"
         return None
 
+    def _look_up(self, module: str, new_module: str | None, name: str) -> Any:
+        """The `__getattr__` of an old module. A name without a row is sought in `new_module`."""
+        place = self._names.get(module, {}).get(name, new_module)
+        if place is None or name == "__path__":
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        found = _find(place, name)
+        adapter = self._adapters.get(place.partition(".")[0])
+        return _find(adapter)(found) if adapter else found
+
+
+def _find(place: str, name: str = "") -> Any:
+    module, _, attribute = place.partition(":")
+    return attrgetter(attribute or name)(import_module(module))
+
 
 class _SameModule:
     """Loads an old path as the new module itself, so that patches and pickles agree."""
 
-    def __init__(self, new: str, names: Mapping[str, str]) -> None:
+    def __init__(self, new: str, look_up: Callable[[str], Any] | None) -> None:
         self._new = new
-        self._names = names
+        self._look_up = look_up
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
         new = sys.modules[module.__name__] = import_module(self._new)
-        if self._names:
-            vars(new)["__getattr__"] = _look_up(module.__name__, self._names)
+        if self._look_up:
+            vars(new)["__getattr__"] = self._look_up
 
 
 class _WithMovedNames:
     """Loads what is left of a module, if anything, and looks up the names that left it."""
 
-    def __init__(self, loader: Any, names: Mapping[str, str]) -> None:
+    def __init__(self, loader: Any, look_up: Callable[[str], Any]) -> None:
         self._loader = loader
-        self._names = names
+        self._look_up = look_up
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)  # Tracebacks and resources ask the loader for more.
@@ -100,18 +127,6 @@ class _WithMovedNames:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = _look_up(module.__name__, self._names)
+        vars(module)["__getattr__"] = self._look_up
         if self._loader is not None:
             self._loader.exec_module(module)
-
-
-def _look_up(module: str, names: Mapping[str, str]) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a module from which these names have moved."""
-
-    def find(name: str) -> Any:
-        if name not in names:
-            raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        new, _, attribute = names[name].partition(":")
-        return getattr(import_module(new), attribute or name)
-
-    return find

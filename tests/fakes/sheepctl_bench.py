@@ -34,16 +34,20 @@ class Bench:
 
     Args:
         read: gives what was printed since the last call (out, err).
+        machine: the host that the commands change. Only commands that change none may go without.
     """
 
-    def __init__(self, server: FakeServer, read: Callable[[], tuple[str, str]]) -> None:
+    def __init__(
+        self, server: FakeServer, read: Callable[[], tuple[str, str]], machine=None
+    ) -> None:
         self.server = server
+        self.machine = machine
         self._read = read
         self.put(KEYS.config, ClusterConfig(CLUSTER).encode())
 
     def __call__(self, line: str, *more: str) -> Done:
         self._read()
-        code = main(["--cluster", "test", *line.split(), *more])
+        code = main(["--cluster", "test", *line.split(), *more], self.machine)
         return Done(code, *self._read())
 
     def good(self, line: str, *more: str) -> Done:

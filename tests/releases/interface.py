@@ -74,7 +74,7 @@ def _is_callable_as(node, function):
         return True
     signature = inspect.signature(function)
     positional = [each.arg for each in (*node.args.posonlyargs, *node.args.args)]
-    if inspect.ismethod(function):  # Its class is bound already.
+    if "classmethod" in map(ast.unparse, node.decorator_list):  # Callers do not pass the class.
         positional = positional[1:]
     try:
         signature.bind(*positional, **{each.arg: None for each in node.args.kwonlyargs})

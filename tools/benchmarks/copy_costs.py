@@ -11,12 +11,12 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import patch
 
 from benchmarks.machine_counters import peak_mib, processor_s
-from sheepctl.__main__ import run
+from sheepctl.__main__ import main as sheepctl
 from sheepctl.quickstart.local_cluster import LocalCluster
-from sheepfs.admin.repair import export_directory, metadata_backups
+from sheepfs.admin.repair import export_directory
+from sheephost.machine.machine import Machine
 from sheephost.restore import metadata_copies
 from storaged.store import superblock
 
@@ -105,15 +105,16 @@ def measure(
             follower.kill()
 
 
-def _run_sheepctl(directory: Path) -> None:
-    drives = _drives(directory)
-    with (
-        patch.object(metadata_backups, "DIRECTORY", directory / "exports"),
-        patch.object(metadata_copies, "FOLLOWING", directory / "following"),
-        patch.object(metadata_copies, "drives_in_use", lambda: drives),
-    ):
-        run()
+def _run_sheepctl(directory: Path) -> int:
+    """Run it as on a host that has the cluster's drives."""
+    machine = Machine(directory / "host")
+    places = machine.first_place.parent
+    if not places.exists():
+        places.mkdir(parents=True)
+        for number, drive in enumerate(_drives(directory), 1):
+            (places / f"disk{number}").symlink_to(drive)
+    return sheepctl(machine=machine)
 
 
 if __name__ == "__main__":
-    _run_sheepctl(Path(sys.argv.pop(1)))
+    sys.exit(_run_sheepctl(Path(sys.argv.pop(1))))

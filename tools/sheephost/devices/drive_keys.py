@@ -161,7 +161,10 @@ def _why_locked(machine: Machine, device: Path, header: luks.Header) -> str:
     if not copies and has_tokens(header):
         return "a newer version of sheepfs has sealed its key: upgrade this host"
     if not copies:
-        return f"its header has no copy of its key. The host that used it has the key in {machine.drive_keys}"
+        return (
+            "its header has no copy of its key. The host that used it has the key in"
+            f" {machine.drive_keys}"
+        )
     needed = " or ".join(sorted({copy.key_id for copy in copies}))
     instead = f", not {' or '.join(sorted(machine.cluster_keys))}" if machine.cluster_keys else ""
     return (

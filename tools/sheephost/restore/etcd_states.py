@@ -153,7 +153,10 @@ async def explain_outage(machine: Machine, where: Where) -> list[str]:
 def _why_stopped(machine: Machine, *, has_others: bool) -> str:
     with suppress(OSError):
         if shutil.disk_usage(machine.etcd_data.parent).free < LOG_FILE_BYTES:
-            return f"The file system of {machine.etcd_data} is full. Make room, and etcd starts by itself."
+            return (
+                f"The file system of {machine.etcd_data} is full. Make room, and etcd starts by"
+                " itself."
+            )
         if not (host_etcd.has_data(machine) or has_others):
             return "etcd's only member is empty. Bring the metadata back: sheepctl cluster restore"
         if not host_etcd.has_data(machine):

@@ -67,8 +67,7 @@ class Copies:
 class _Proofs:
     """Reads one export's copies back, and tells health from which the cluster key restores."""
 
-    def __init__(self, machine: Machine, client: Client) -> None:
-        self._machine = machine
+    def __init__(self, client: Client) -> None:
         self._client = client
         self._needs: Needs | None = None
         self._recorded_targets: dict[str, str] = {}
@@ -78,7 +77,7 @@ class _Proofs:
     async def begin(self) -> None:
         """Read what the copies must offer."""
         with suppress(SheepError):  # A copy without a proof is still worth making.
-            self._needs = await restore_proof.current_needs(self._machine, self._client.session)
+            self._needs = await restore_proof.current_needs(self._client.session)
             self._recorded_targets = (await ENCRYPTION.get(self._client.session)).target_copies
 
     async def try_drive(self, place: Path) -> None:
@@ -204,7 +203,7 @@ def site_settings(machine: Machine, etcd: str) -> dict[str, str]:
 async def _spread(
     machine: Machine, client: Client, export: Export, to_targets: bool, must_pin: bool = False
 ) -> Copies:
-    proofs = _Proofs(machine, client)
+    proofs = _Proofs(client)
     await proofs.begin()
     writers: _Writers = {
         str(place): partial(_to_drive, machine, place, export, must_pin, proofs)

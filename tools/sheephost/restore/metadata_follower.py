@@ -222,7 +222,7 @@ class Follower:
         if revision == self._needs_revision or trio.current_time() < self._next_needs_reading:
             return
         try:
-            self._needs = await restore_proof.current_needs(self._machine, self._session)
+            self._needs = await restore_proof.current_needs(self._session)
             self._needs_revision = revision
         except (NoKeyError, UsageError, ProtocolError) as error:  # The increments need no key.
             log.warning("the copies of the metadata do not get the current secrets: %s", error)

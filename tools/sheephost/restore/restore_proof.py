@@ -20,7 +20,6 @@ from sheepfs.core.metadata_export import Export
 from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.transactions import Draft
-from sheephost.machine.machine import Machine
 from sheephost.restore import restore_source
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
@@ -42,7 +41,7 @@ class Needs:
     def are_met_by(self, export: Export) -> bool:
         """Return whether a restore with the key would accept a copy."""
         try:
-            source = restore_source.with_secrets(self._machine, export, self.key)
+            source = restore_source.opened_with(export, self.key)
         except UsageError:
             return False
         return not self.authority or self.authority in source.authority_ids
@@ -53,7 +52,7 @@ class Needs:
         return found is not None and self.are_met_by(found[1])
 
 
-async def current_needs(machine: Machine, session: Session) -> Needs | None:
+async def current_needs(session: Session) -> Needs | None:
     """Return None if no restore takes a key: the cluster has none, or keeps no authority.
 
     Raises SheepError.
@@ -64,7 +63,7 @@ async def current_needs(machine: Machine, session: Session) -> Needs | None:
     authorities = list((await SECURITY.get(session)).authorities)
     if (key := await secrets.key()) is None:
         return None
-    return Needs(machine, key, authorities[-1] if authorities else "")
+    return Needs(key, authorities[-1] if authorities else "")
 
 
 def node_at(place: Path) -> int | None:

@@ -178,13 +178,18 @@ def _completed(chosen: Export, copies: Sequence[Export], key: ClusterKey | None)
 
 def with_secrets(machine: Machine, export: Export, key: ClusterKey | None) -> Source:
     """Open a copy's secrets with a saved key, or else with this host's. Raises UsageError."""
+    if key is None and key_of(export) and host_plan.has_identity(machine):
+        key = KeyHolder(machine.identity_dir).pinned(export.name)
+    return opened_with(export, key)
+
+
+def opened_with(export: Export, key: ClusterKey | None) -> Source:
+    """Open a copy's secrets with exactly this key. Raises UsageError."""
     if _NEW_AUTHORITY in export.site:
         raise UsageError("a restore with --without-key has begun here: finish it with that option")
     needed = key_of(export)
     if not needed:
         raise UsageError(f"this copy of the metadata has no secrets. {_WITHOUT}")
-    if key is None and host_plan.has_identity(machine):
-        key = KeyHolder(machine.identity_dir).pinned(export.name)
     if key is None or key.id != needed:
         instead = f", not {key.id}" if key else ""
         raise UsageError(

@@ -55,7 +55,7 @@ def make_authority(machine: Machine, cluster: str, address: str) -> None:
 
 
 def _new_authority(machine: Machine) -> Authority | None:
-    """Return the authority in `NEW`; None also if saving or removing it was interrupted."""
+    """Return a new cluster's authority; None also if saving or removing it was interrupted."""
     is_whole = all((machine.new_authority / file).exists() for file in (AUTHORITY, AUTHORITY_KEY))
     return Authority.load(machine.new_authority) if is_whole else None
 
@@ -234,8 +234,9 @@ def refuse_expired(machine: Machine, directory: Path) -> None:
         raise TerminalError(
             f"the certificate in {directory} {what}. If this host's clock is right: as"
             " root, run `sheepctl identity renew` on each host that keeps metadata (with"
-            f" --etcd-data DIR if etcd's data is not in {machine.etcd_data}); other hosts then `sheepctl join`"
-            " with a new token. With a saved authority: `sheepctl identity renew --authority DIR`"
+            f" --etcd-data DIR if etcd's data is not in {machine.etcd_data}); other hosts then"
+            " `sheepctl join` with a new token. With a saved authority: `sheepctl identity renew"
+            " --authority DIR`"
         )
 
 

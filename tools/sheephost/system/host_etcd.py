@@ -106,8 +106,8 @@ class HostEtcd:
         # Debian's unit passes DAEMON_ARGS to etcd, where they would compete with our settings.
         if _names_for_etcd(text) or re.search(r"(?m)^\s*DAEMON_ARGS=[\"' ]*-", text):
             raise UsageError(
-                f"{self._machine.etcd_settings} has settings: this host has an etcd for something else. If it is not"
-                " needed, remove them and its data; or use another host"
+                f"{self._machine.etcd_settings} has settings: this host has an etcd for something"
+                " else. If it is not needed, remove them and its data; or use another host"
             )
         if _has_keys(self._machine):
             raise UsageError(
@@ -148,8 +148,9 @@ class HostEtcd:
         for member in self.list(others):
             if member.get("name") == _name(self._machine) and self._peer not in member["peerURLs"]:
                 raise UsageError(
-                    f"another host is called {_name(self._machine)}, too, and etcd tells hosts apart by their"
-                    " names: rename this one (hostnamectl set-hostname NAME), and join again"
+                    f"another host is called {_name(self._machine)}, too, and etcd tells hosts"
+                    " apart by their names: rename this one (hostnamectl set-hostname NAME), and"
+                    " join again"
                 )
         with suppress(TerminalError):  # Another host that joins may remove them first.
             self.remove_stopped_learners(others, STARTS_WITHIN_S)
@@ -319,8 +320,8 @@ class HostEtcd:
                     self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
                 elif host == self.address:
                     raise TerminalError(
-                        f"etcd on this host is a member already, but {self._machine.etcd_settings} is not what"
-                        " sheepctl wrote: `sheepctl leave` ends it"
+                        f"etcd on this host is a member already, but {self._machine.etcd_settings}"
+                        " is not what sheepctl wrote: `sheepctl leave` ends it"
                     )
 
     def _answers(self, host: str) -> bool:
@@ -383,7 +384,7 @@ class HostEtcd:
 
 
 def has_data(machine: Machine) -> bool:
-    """Return whether the member has its log and its database. A failed start makes only a database."""
+    """Return whether the member has a log and a database. A failed start makes only the latter."""
     return (
         any(machine.etcd_data.glob("member/wal/*.wal"))
         and (machine.etcd_data / "member/snap/db").exists()
@@ -515,10 +516,11 @@ def check_unit(machine: Machine) -> None:
     ]
     files = filter(Path.exists, (units[0], *drop_ins))
     text = re.sub("%[pN]", "etcd", "\n".join(path.read_text(errors="replace") for path in files))
+    settings, data = machine.etcd_settings, machine.etcd_data
     needed = {
         "User=etcd": r"User=etcd\s*$",
-        f"EnvironmentFile=-{machine.etcd_settings}": rf"EnvironmentFile=-?{machine.etcd_settings}\s*$",
-        f"Environment=ETCD_DATA_DIR={machine.etcd_data}": rf"Environment=.*ETCD_DATA_DIR={machine.etcd_data}\b",
+        f"EnvironmentFile=-{settings}": rf"EnvironmentFile=-?{settings}\s*$",
+        f"Environment=ETCD_DATA_DIR={data}": rf"Environment=.*ETCD_DATA_DIR={data}\b",
     }
     lacks = [line for line, form in needed.items() if not re.search(rf"(?m)^\s*{form}", text)]
     if lacks:

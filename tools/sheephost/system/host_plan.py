@@ -444,19 +444,20 @@ def _check_unused(machine: Machine, device: Path) -> None:
         if encrypted_drives.is_ours(header):
             return
         raise UsageError(
-            f"{devices.describe(machine, device)} is encrypted, and may have a node's data. Unlock it with"
-            f" `cryptsetup open {quoted(device)} NAME --key-file FILE`, add it to /etc/crypttab,"
-            " and name /dev/mapper/NAME instead. Only if nothing on it is needed: wipefs --all"
-            f" {quoted(device)}"
+            f"{devices.describe(machine, device)} is encrypted, and may have a node's data. Unlock"
+            f" it with `cryptsetup open {quoted(device)} NAME --key-file FILE`, add it to"
+            " /etc/crypttab, and name /dev/mapper/NAME instead. Only if nothing on it is needed:"
+            f" wipefs --all {quoted(device)}"
         )
     if machine.is_busy(device):
         raise UsageError(
-            f"{devices.describe(machine, device)} is in use: it is mounted, or is swap, or is part of"
-            " another device. `lsblk -o NAME,SIZE,SERIAL,MOUNTPOINT` lists this host's drives"
+            f"{devices.describe(machine, device)} is in use: it is mounted, or is swap, or is part"
+            " of another device. `lsblk -o NAME,SIZE,SERIAL,MOUNTPOINT` lists this host's drives"
         )
     if signatures:
+        found = ", ".join(dict.fromkeys(signatures))
         raise UsageError(
-            f"{devices.describe(machine, device)} is in use, or was: {', '.join(dict.fromkeys(signatures))}."
+            f"{devices.describe(machine, device)} is in use, or was: {found}."
             f" If nothing on it is needed: wipefs --all {quoted(device)}"
         )
 

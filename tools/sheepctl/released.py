@@ -1,0 +1,135 @@
+"""The released forms of what is now in sheephost. Only the aliases in `__init__.py` lead here.
+
+Those forms take no machine and no operator: they work on this host, and print to the terminal.
+"""
+
+from __future__ import annotations
+
+import inspect
+from argparse import Namespace
+from collections.abc import Awaitable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial, partialmethod
+from pathlib import Path
+from typing import Any
+
+from sheepctl.terminal import Terminal
+from sheepfs.admin.base.session import Session
+from sheepfs.metadata.work_records import WorkRecord
+from sheephost.devices import devices
+from sheephost.drives import host_disks
+from sheephost.machine import locks
+from sheephost.machine.machine import Machine
+from sheephost.plan import guard
+from sheephost.plan.guard import UNCHANGED, Planner
+from sheephost.plan.plan import Plan
+from sheephost.plan.steps import Progress, Stage, Step
+from sheephost.plan.unfinished import Work, record_on
+from sheephost.system import host_etcd, host_plan
+
+HERE = Machine()
+STATE = HERE.alerts_dir, HERE.exports_dir
+
+
+def for_this_host(new: Any) -> Any:
+    """Return a function or class with its first argument bound, if that is the machine."""
+    if inspect.isfunction(new) and _begins_with(new, "machine"):
+        return partial(new, HERE)
+    if inspect.isclass(new) and _begins_with(new.__init__, "self", "machine"):
+        bound: dict[str, object] = {"__init__": partialmethod(new.__init__, HERE)}
+        for name, member in vars(new).items():
+            if isinstance(member, staticmethod):
+                bound[name] = staticmethod(for_this_host(member.__func__))
+        return type(new.__name__, (new,), bound)
+    return new
+
+
+def _begins_with(function: object, *names: str) -> bool:
+    if not inspect.isfunction(function):
+        return False
+    return tuple(inspect.signature(function).parameters)[: len(names)] == names
+
+
+class HostEtcd(host_etcd.HostEtcd):
+    """This host's member, with the functions that were its static methods."""
+
+    def __init__(
+        self, address: str, identity: Path, ports: host_etcd.Ports = host_etcd.DEFAULT_PORTS
+    ) -> None:
+        super().__init__(HERE, address, identity, ports)
+
+    @classmethod
+    def here(cls, identity: Path) -> HostEtcd | None:
+        """See `host_etcd.member_here`."""
+        member = host_etcd.member_here(HERE, identity)
+        return cls(member.address, identity, member.ports) if member else None
+
+    end = staticmethod(partial(host_etcd.end, HERE))
+    has_data = staticmethod(partial(host_etcd.has_data, HERE))
+    is_ours = staticmethod(partial(host_etcd.is_ours, HERE))
+    set_aside = staticmethod(partial(host_etcd.set_aside, HERE))
+    settle = staticmethod(partial(host_etcd.settle, HERE))
+    stop = staticmethod(partial(host_etcd.stop, HERE))
+
+
+def exclusively(path: Path | None = None) -> AbstractContextManager[None]:
+    return locks.exclusively(path or HERE.setup_lock)
+
+
+def exclusively_async() -> AbstractAsyncContextManager[None]:
+    return locks.exclusively_async(HERE.setup_lock)
+
+
+def work_record(command: str, arguments: Sequence[object] = (), subject: str = "") -> WorkRecord:
+    return record_on(HERE.name(), command, arguments, subject)
+
+
+def carry_out(steps: Sequence[Step], *, dry_run: bool, is_quiet: bool = False) -> None:
+    terminal = Terminal(Namespace(), is_quiet=is_quiet)
+    for number, step in enumerate(steps, 1):
+        stage = Stage.SKIPPED if step.is_done() else Stage.LISTED if dry_run else Stage.BEGINS
+        terminal.report(Progress(number, len(steps), step.what, stage))
+        if stage is Stage.BEGINS:
+            step.do()
+
+
+async def perform(steps: Sequence[Step], *, dry_run: bool, is_quiet: bool = False) -> None:
+    await execute(Namespace(dry_run=dry_run), Plan(steps), is_quiet=is_quiet)
+
+
+def guarded(arguments: Namespace, planner: Planner) -> Awaitable[Plan]:
+    return guard.guarded(Terminal(arguments), planner)
+
+
+def approve(arguments: Namespace, *planners: Planner) -> Awaitable[list[Plan]]:
+    return guard.approve(Terminal(arguments), *planners)
+
+
+def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) -> bool:
+    return guard.get_consent(Terminal(arguments), *plans, otherwise=otherwise)
+
+
+def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -> Awaitable[None]:
+    return guard.execute(Terminal(arguments, is_quiet=is_quiet), plan)
+
+
+def recording(
+    arguments: Namespace,
+    session: Session,
+    command: str,
+    words: Sequence[object] = (),
+    subject: str = "",
+) -> AbstractAsyncContextManager[Work | None]:
+    return guard.recording(HERE, Terminal(arguments), session, command, words, subject)
+
+
+def ask_first(arguments: Namespace, *warnings: str) -> None:
+    get_consent(arguments, Plan(warnings=[line for text in warnings for line in text.splitlines()]))
+
+
+def add_disk(disk: Path, *, dry_run: bool) -> None:
+    with exclusively():
+        erases = [devices.formatting(HERE, disk)] if host_plan.needs_format(HERE, disk) else []
+        plan = Plan(list(host_disks.disk_steps(HERE, disk)), erases)
+        get_consent(Namespace(dry_run=dry_run), plan)
+        carry_out(plan.steps, dry_run=dry_run)
