@@ -1,4 +1,4 @@
-"""The storage daemon."""
+"""The storage daemon. Its start, its wiring and the requests that concern no object are here."""
 
 from sheepfs.aliases import redirect
 

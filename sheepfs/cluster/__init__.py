@@ -1,4 +1,7 @@
-"""All VDIs and snapshots of a cluster, for one program."""
+"""All disks of a cluster as one program sees them: names, attaching, snapshots, clones, moves.
+
+These are the mechanisms that mounts and `sheepfs.admin` share. A mount's metrics are here too.
+"""
 
 from sheepfs.aliases import redirect
 

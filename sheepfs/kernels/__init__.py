@@ -1,4 +1,7 @@
-"""Compiled kernels: small C modules that move bytes and decide nothing.
+"""Compiled kernels: C modules for the hot paths.
+
+Most only move bytes. The lanes also check tokens, assign versions and complete flushes, for plain
+requests and within a lease from Python (docs/internals/tour.md).
 
 `NAME.c` is compiled to the module `_NAME`. Its twin `NAME.py` has the same functions in Python,
 and runs where the compiled module is absent, or with SHEEPFS_KERNELS=0.

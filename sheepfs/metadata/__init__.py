@@ -1,4 +1,7 @@
-"""Metadata in etcd: records, VDI locks, and the store itself."""
+"""Talking to etcd: its client, transactions on records, and the locks of disks.
+
+Most records, and their keys, are defined in `sheepfs.core`.
+"""
 
 from sheepfs.aliases import redirect
 

@@ -1,1 +1,1 @@
-"""Talking to storage daemons: transports, connections, routing and fencing."""
+"""Talking to storage daemons: connections, TLS, routing, fencing, and probing for sick nodes."""

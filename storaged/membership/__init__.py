@@ -1,1 +1,1 @@
-"""A node's membership: its signs of life, and the cluster map that it follows."""
+"""A node's membership: its identity, its sign of life, and the map and settings it follows."""

@@ -1,1 +1,1 @@
-"""Data directories whose daemon does not run."""
+"""Reading data directories whose daemon does not run, for `sheepctl inspect` and `rescue`."""

@@ -1,1 +1,1 @@
-"""Resyncing the groups that this node joins, throttled in favour of clients."""
+"""Resyncing the groups that this node joins, and resuming groups after a total outage."""

@@ -1,1 +1,1 @@
-"""Freeing space: objects that no map names, and groups that have moved away."""
+"""Freeing space: objects that no map names, groups that have moved away, trash and quarantine."""

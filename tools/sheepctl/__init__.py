@@ -1,4 +1,4 @@
-"""The program `sheepctl`."""
+"""The program `sheepctl`: it parses, asks and prints. `sheepfs.admin` and `sheephost` act."""
 
 from sheepfs.aliases import redirect
 

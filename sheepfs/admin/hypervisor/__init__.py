@@ -1,1 +1,1 @@
-"""Talking to the virtual machines of this host: libvirt, QEMU monitors and guest agents."""
+"""Talking to the virtual machines of this host: libvirt, Proxmox VE, QEMU and guest agents."""

@@ -1,1 +1,1 @@
-"""The two daemons: one runs the schedules, the other sends the alerts."""
+"""The two services: one runs the backup schedules, the other sends the alerts."""

@@ -1,1 +1,4 @@
-"""Moving the data of VDIs in and out: disk images, backups, file copies."""
+"""Moving a disk's data in and out: images, backup streams, and copies of files.
+
+Backups to a directory or S3 are in `sheepfs.admin.backup`.
+"""

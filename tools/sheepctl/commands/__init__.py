@@ -1,4 +1,4 @@
-"""The commands' implementations: `sheepctl vdi resize` is `vdi_resize` in vdi.py.
+"""Each command's call, questions and output: `sheepctl vdi resize` is `vdi_resize` in vdi.py.
 
-Each is documented by its help text, in sheepctl/commandline.
+Its arguments and help are in sheepctl/commandline.
 """

@@ -1,1 +1,1 @@
-"""What etcd says of schedules and backups. It lies below the health checks, which judge it."""
+"""What etcd says of schedules and backups: their records, when a run is due, and what is wrong."""

@@ -1,1 +1,4 @@
-"""Backups to a directory or S3. docs/internals/backup-targets.md has the format."""
+"""Backups in a directory or S3: sending, restoring, retention, pruning, verifying and mounting.
+
+docs/internals/backup-targets.md has the format.
+"""
