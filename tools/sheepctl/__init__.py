@@ -26,6 +26,8 @@ redirect(
         "sheepctl.cluster_session": "sheepfs.admin.base.session",
         "sheepctl.commandline.vdi:FORCE,FORMAT,NEW_FILE": "sheepctl.commandline.vdi_transfer",
         "sheepctl.commands.cluster_restore:PROBE_S": "sheephost.machine.machine",
+        "sheepctl.commands.cluster_setup:make_token": "sheephost.system.invitations",
+        "sheepctl.commands.cluster_setup:metadata_hosts": "sheephost.system.host_plan",
         "sheepctl.commands.drive_encrypt:LAST_WORD_S": "sheephost.plan.unfinished",
         "sheepctl.commands.drive_encrypt:LOCK": _HERE + "encrypt_lock",
         "sheepctl.commands.drive_encrypt:TURN_S": "sheephost.plan.unfinished:LEASE_S",

@@ -21,7 +21,6 @@ from pathlib import Path
 import trio
 
 from sheepctl.commands.cluster_key import read_cluster_key
-from sheepctl.commands.cluster_setup import make_token, metadata_hosts
 from sheepctl.commands.metadata import read_export
 from sheepctl.terminal import Terminal, machine_of
 from sheepfs.admin.base.text import moment
@@ -55,7 +54,8 @@ from sheephost.restore.sealing import SAVE_THE_KEY
 from sheephost.system import departure, host_etcd, host_plan
 from sheephost.system.enrollment import addresses, host_name, read_key, revoke_host
 from sheephost.system.host_etcd import CLIENTS, HostEtcd, Ports
-from sheephost.system.host_plan import HostPlan
+from sheephost.system.host_plan import HostPlan, metadata_hosts
+from sheephost.system.invitations import make_token
 from sheephost.system.known_cluster import ALERTS, SCHEDULER
 
 _STOP = "systemctl stop 'sheepfs-*' etcd"

@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import sys
-import tempfile
 from argparse import Namespace
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 from sheepctl.output import answer, say
 from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.repair.metadata_backups import expect_exports
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
-from sheepfs.identity.authority import new_id
-from sheepfs.identity.credentials import TOKEN
 from sheepfs.identity.roles import Role
-from sheepfs.metadata.identities import Identities
-from sheepfs.runtime.host_settings import read_file
 from sheephost.drives.drive_content import content_of
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, Encryption, try_to_seal
 from sheephost.drives.host_disks import FIRST_PORT
@@ -32,7 +25,7 @@ from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.restore.sealing import SAVE_THE_KEY
-from sheephost.system import host_etcd
+from sheephost.system import host_etcd, host_plan, invitations
 from sheephost.system.enrollment import (
     init_encrypts,
     is_init_begun,
@@ -44,16 +37,13 @@ from sheephost.system.enrollment import (
 from sheephost.system.host_etcd import Ports
 from sheephost.system.host_plan import (
     HostPlan,
-    check_address,
     check_host,
     check_storage,
     has_identity,
-    own_address,
     steps,
     where_data_goes,
 )
 from sheephost.system.known_cluster import with_current_members
-from sheephost.system.token import Token
 
 _ADD_A_DRIVE = "add --drive DEVICE, or the new host will store its data on its root file system"
 
@@ -63,7 +53,7 @@ async def cluster_init(arguments: Namespace) -> int:
     check_host(machine, runs_etcd=True)
     refuse_second_cluster(machine)
     check_cluster_name(arguments.name)
-    hosts, address = metadata_hosts(machine, arguments.hosts)
+    hosts, address = host_plan.metadata_hosts(machine, arguments.hosts)
     ports = _ports(machine, arguments.etcd_port, arguments.etcd_peer_port)
     plan = HostPlan(
         arguments.name, hosts, arguments.disk, arguments.mount, ports=ports, rack=arguments.rack,
@@ -87,7 +77,7 @@ async def cluster_init(arguments: Namespace) -> int:
             await try_to_seal(machine, session)
             await expect_exports(session)
         await copy_to_drives(machine, plan)
-        token = await make_token(machine, plan.etcd, plan.cluster, Role.NODE)
+        token = await invitations.make_token(machine, plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(SAVE_THE_KEY)
         if encrypts:
@@ -98,17 +88,6 @@ async def cluster_init(arguments: Namespace) -> int:
         print(f"To that line, {'add --drive DEVICE' if encrypts else _ADD_A_DRIVE}.")
         print(f"\nsheepctl join {token}")
     return 0
-
-
-def metadata_hosts(machine: Machine, texts: list[str]) -> tuple[list[str], str]:
-    """Return the addresses that are to run etcd, and this host's. Raises UsageError."""
-    hosts = [check_address(text) for text in texts]
-    if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):
-        raise UsageError("name one, three or five different hosts: most of them must be up")
-    address = own_address(machine, hosts)
-    if address is None:
-        raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
-    return hosts, address
 
 
 async def _plan_init(
@@ -184,18 +163,9 @@ def _ports(machine: Machine, clients: int, peers: int | None) -> Ports:
 async def cluster_token(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     role = Role.MOUNT if arguments.no_storage else Role.NODE
-    token = await make_token(machine, *await with_current_members(machine, arguments), role)
+    token = await invitations.make_token(
+        machine, *await with_current_members(machine, arguments), role
+    )
     if role is Role.NODE and sys.stdout.isatty():
         say(_ADD_A_DRIVE)
     return answer(arguments, {"token": token}, f"sheepctl join {token}")
-
-
-async def make_token(machine: Machine, etcd: str, cluster: str, role: Role) -> str:
-    """Return an encoded join token."""
-    with tempfile.TemporaryDirectory() as directory:
-        async with machine.open_session(Address(etcd, cluster)) as session:
-            identities = Identities(session.store, session.keys)
-            await identities.forget_ended(session.compare_clocks)
-            await identities.issue(Path(directory), new_id(role), TOKEN, days=1)
-        network = read_file(machine.settings_file).values.get("SHEEPFS_NETWORK", "")
-        return Token.pack(cluster, etcd, Path(directory))._replace(network=network).encode()

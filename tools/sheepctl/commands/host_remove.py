@@ -16,7 +16,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from sheepctl.commands.cluster_setup import make_token
 from sheepctl.output import say
 from sheepctl.terminal import Terminal, has_flag, machine_of
 from sheepfs.admin.base.client import Client
@@ -39,6 +38,7 @@ from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.system.enrollment import certificates_of, revoke_host
 from sheephost.system.host_etcd import HostEtcd, Ports
+from sheephost.system.invitations import make_token
 from sheephost.system.known_cluster import with_current_members
 
 

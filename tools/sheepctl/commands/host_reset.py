@@ -48,8 +48,7 @@ ASK_CLUSTER_S = 30.0
 
 async def host_reset(arguments: Namespace) -> int:
     machine = machine_of(arguments)
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
+    machine.require_root()
     with exclusively(machine.setup_lock):
         await guarded(
             Terminal(arguments), partial(_plan, machine, has_flag(arguments, "accept_loss"))

@@ -54,8 +54,7 @@ _REVOKE = "this host's certificate is revoked"
 
 async def leave(arguments: Namespace) -> int:
     machine = machine_of(arguments)
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
+    machine.require_root()
     if not (is_init_begun(machine) or (machine.identity_dir / KEY).exists()):
         raise UsageError(
             "`sheepctl join` did not bring this host into a cluster, or it has left. For daemons"

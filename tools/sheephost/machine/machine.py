@@ -23,7 +23,7 @@ import trio
 from sheepfs.admin.base import client, session
 from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.session import Session, Where
-from sheepfs.core.errors import TerminalError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.metadata import etcd_probe
 from sheepfs.metadata.etcd import Etcd
@@ -64,6 +64,11 @@ class Machine(Paths):
     def is_root(self) -> bool:
         """Return whether this process may change the host."""
         return os.geteuid() == 0
+
+    def require_root(self) -> None:
+        """Raise UsageError unless this process may change the host."""
+        if not self.is_root():
+            raise UsageError("this changes the host: run it as root")
 
     def has_user(self, name: str) -> bool:
         """Return whether a user exists."""

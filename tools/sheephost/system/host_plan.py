@@ -85,8 +85,7 @@ def check_host(
     machine: Machine, *, keeps_data: bool = True, needs_etcd: bool = True, runs_etcd: bool = False
 ) -> None:
     """Raise UsageError if this host lacks something that no step provides."""
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
+    machine.require_root()
     if not machine.runtime_units.is_dir():
         raise UsageError("systemd does not run here. `sheepctl quickstart` works without it")
     etcd = ("etcd", "etcdctl") if needs_etcd else ()
@@ -143,6 +142,17 @@ def own_address(machine: Machine, hosts: Sequence[str]) -> str | None:
             if machine.address_towards(host) == host:
                 return host
     return None
+
+
+def metadata_hosts(machine: Machine, texts: list[str]) -> tuple[list[str], str]:
+    """Return the addresses that are to run etcd, and this host's. Raises UsageError."""
+    hosts = [check_address(text) for text in texts]
+    if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):
+        raise UsageError("name one, three or five different hosts: most of them must be up")
+    address = own_address(machine, hosts)
+    if address is None:
+        raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
+    return hosts, address
 
 
 def check_address(text: str) -> str:
