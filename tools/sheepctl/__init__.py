@@ -111,6 +111,7 @@ redirect(
         "sheepctl.setup.restore_source": "sheephost.restore.restore_source",
         "sheepctl.setup.restored_host": "sheephost.restore.restored_host",
         "sheepctl.setup.restored_host:at_stake": "sheephost.restore.adoption_report",
+        "sheepctl.setup.restored_host:continue_restore": _RELEASED,
         "sheepctl.setup.running_programs": "sheephost.system.running_programs",
         "sheepctl.setup.running_programs:APT_LOCK": _HERE + "apt_lock",
         "sheepctl.setup.sealing": "sheephost.restore.sealing",

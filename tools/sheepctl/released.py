@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.terminal import Terminal
-from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.metadata.work_records import WorkRecord
 from sheephost.devices import devices
 from sheephost.drives import host_disks
@@ -25,6 +25,7 @@ from sheephost.plan.guard import UNCHANGED, Planner
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Progress, Stage, Step
 from sheephost.plan.unfinished import Work, record_on
+from sheephost.restore import restored_host
 from sheephost.system import host_etcd, host_plan
 
 HERE = Machine()
@@ -121,6 +122,10 @@ def recording(
     subject: str = "",
 ) -> AbstractAsyncContextManager[Work | None]:
     return guard.recording(HERE, Terminal(arguments), session, command, words, subject)
+
+
+def continue_restore(where: Where) -> Awaitable[None]:
+    return restored_host.continue_restore(HERE, Terminal(Namespace()), where)
 
 
 def ask_first(arguments: Namespace, *warnings: str) -> None:

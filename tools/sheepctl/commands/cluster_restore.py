@@ -79,7 +79,7 @@ async def cluster_restore(arguments: Namespace) -> int:
     if source.key is None:
         print(SAVE_THE_KEY)
     try:
-        await restored_host.continue_restore(machine, plan)
+        await restored_host.continue_restore(machine, Terminal(arguments), plan)
     finally:
         print("Run this on each other host. After a reinstall, add --drive with its old drive.")
         print(f"\nsheepctl join {token}")

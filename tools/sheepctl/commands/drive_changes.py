@@ -90,7 +90,7 @@ async def drive_add(arguments: Namespace) -> int:
             if not arguments.dry_run:
                 await _admit(machine, session, arguments, former)
         if not arguments.dry_run and (await session.cluster_map()).restore:
-            await continue_restore(machine, arguments)
+            await continue_restore(machine, Terminal(arguments), arguments)
     return 0
 
 

@@ -29,6 +29,7 @@ from sheephost.drives.host_disks import all_places, has_drives
 from sheephost.drives.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
 from sheephost.machine.machine import Machine
 from sheephost.plan.guard import approve, execute
+from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.plan.unfinished import Work, record_on
@@ -123,7 +124,7 @@ async def join(arguments: Namespace) -> int:
     if plan.keeps_data:
         print(where_data_goes(machine, plan.disk))
     if not arguments.dry_run:
-        await _finish(machine, token, plan, cluster, node)
+        await _finish(machine, Terminal(arguments), token, plan, cluster, node)
     return 0
 
 
@@ -176,7 +177,12 @@ async def _encryption(machine: Machine, token: Token, plan: HostPlan) -> Encrypt
 
 
 async def _finish(
-    machine: Machine, token: Token, plan: HostPlan, cluster: KnownCluster, node: int | None
+    machine: Machine,
+    operator: Operator,
+    token: Token,
+    plan: HostPlan,
+    cluster: KnownCluster,
+    node: int | None,
 ) -> None:
     machine.use_identity(machine.identity_dir)
     restore_source.note_finished(
@@ -195,7 +201,7 @@ async def _finish(
         restored_host.start_services(machine)
     if resumes:
         _report(plan, cluster._replace(absent=()), node)
-        await restored_host.continue_restore(machine, plan)
+        await restored_host.continue_restore(machine, operator, plan)
         return
     if plan.keeps_data:
         await copy_to_drives(machine, plan)

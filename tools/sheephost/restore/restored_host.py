@@ -8,7 +8,6 @@ import trio
 
 from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.session import Where
-from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.drives import drives_with
 from sheepfs.admin.repair.adoption import Adoption, adopt
 from sheepfs.core.errors import RetryableError, TerminalError
@@ -21,6 +20,7 @@ from sheepfs.runtime.feedback import note
 from sheephost.drives import host_disks
 from sheephost.drives.drive_content import content_of
 from sheephost.machine.machine import Machine
+from sheephost.plan.operator import Operator
 from sheephost.restore.adoption_report import describe_adoption, describe_findings
 from sheephost.restore.host_sources import report_newer_copies
 from sheephost.restore.metadata_copies import copy_to_drives
@@ -79,17 +79,17 @@ async def _has_arrived(store: Store, keys: Keys, node: int) -> bool:
     return bool(await store.get(keys.alive_node(node)) or await store.get(f"{keys.diverged}{node}"))
 
 
-async def continue_restore(machine: Machine, where: Where) -> None:
+async def continue_restore(machine: Machine, operator: Operator, where: Where) -> None:
     """Say what the restore still needs. After the last drive, adopt the later data."""
     await update_addresses(machine, where)
     async with machine.open_client(where) as client:
         await report_newer_copies(machine, client.session)
-        for line in await _next_step(client):
-            print(printable(line))
+        for line in await _next_step(operator, client):
+            operator.tell(line)
     await copy_to_drives(machine, where)
 
 
-async def _next_step(client: Client) -> list[str]:
+async def _next_step(operator: Operator, client: Client) -> list[str]:
     session, store, keys = client.session, client.session.store, client.session.keys
     found = await session.cluster_map()
     if waiting := await admission.diverged(store, keys):
@@ -106,7 +106,7 @@ async def _next_step(client: Client) -> list[str]:
     elif newer := await sources.newer_copies(store, keys, found):
         lines += use_newer(newer[0]).describe()
     elif not absent and await restore_hold.unadopted(store, keys):
-        print("Looking for data that is newer than the restored metadata ...", flush=True)
+        operator.tell("Looking for data that is newer than the restored metadata ...")
         lines += describe_adoption(await adopt_when_served(client))
     return lines
 
