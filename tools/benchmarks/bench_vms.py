@@ -113,7 +113,7 @@ class Site:
 
 def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Return the seconds of each run, and the median ratio of those after the first."""
-    source = other_version.unpack(arguments.beside, directory / "source", "tools/sheepctl")
+    source = other_version.unpack(arguments.beside, directory / "source", "tools")
     sources = {"ours": other_version.REPOSITORY, "beside": source}
     sites = {name: Site(directory / name, code, arguments.vms) for name, code in sources.items()}
     runs = []
