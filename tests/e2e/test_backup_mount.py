@@ -122,7 +122,8 @@ def boot_block(offset):
 
 def old_target(folder):
     """Return a copy of the oldest target. Its disk has two points."""
-    shutil.copytree(TESTS / "backups/format_1", folder, dirs_exist_ok=True)
+    stored = TESTS / "unit/sheepfs/admin/backup/targets/format_1"
+    shutil.copytree(stored, folder, dirs_exist_ok=True)
     return Target(folder)
 
 

@@ -26,7 +26,7 @@ AT_FULL_LENGTH = ("test_a_program_waits_for_its_lock_through_several_processes",
 RUN_TESTS = """
 import os, pathlib, sys, tempfile
 from fakes.mount_process import MountProcess
-from mount import test_without_resend
+from unit.sheepfs.mount import test_without_resend
 
 for name in sys.argv[1:]:
     mount = MountProcess(pathlib.Path(tempfile.mkdtemp()))
@@ -36,7 +36,7 @@ for name in sys.argv[1:]:
 RUN_REDIRECTS = """
 import os, pathlib, sys, tempfile
 from fakes.mount_process import MountProcess
-from mount import test_redirects
+from unit.sheepfs.mount import test_redirects
 
 test_redirects.journey(MountProcess(pathlib.Path(tempfile.mkdtemp())), rounds=3)
 print("PASSED", sys.argv[1], "on Linux", os.uname().release)

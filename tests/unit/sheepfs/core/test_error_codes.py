@@ -54,7 +54,7 @@ def test_no_class_anywhere_invents_a_code() -> None:
     for top in ("sheepfs", "storaged", "tools"):
         for path in (REPOSITORY / top).rglob("*.py"):
             if re.search(r"^class \w+\(\w+Error\)", path.read_text(), re.MULTILINE):
-                parts = path.relative_toREPOSITORY.with_suffix("").parts
+                parts = path.relative_to(REPOSITORY).with_suffix("").parts
                 importlib.import_module(".".join(parts[top == "tools" :]))
     kinds = family(SheepError)
     assert len(kinds) > 50

@@ -19,6 +19,7 @@ from sheepfs.core.metadata_export import EPOCH_GAP, Export
 from sheepfs.metadata import transfer
 from sheepfs.metadata.restored import numbers_of
 from sheepfs.metadata.stored_map import read_map, resolve, write_map
+from sheepfs.recovery import procedure
 from sheepfs.recovery.hold import release
 from storaged.membership.membership import ensure_config
 
@@ -144,8 +145,8 @@ async def test_a_large_map_is_exported_whole_imported_and_accepted(tiny, fake_et
     export = Export.decode((await transfer.export_metadata(fake_etcd, KEYS, 0.0)).encode())
     assert export.keys.keys() == {"config", "map"}
     assert ClusterMap.decode(export.keys["map"]) == current
-    await transfer.import_metadata(other := FakeEtcd(), KEYS, export, 0.0, lambda size: None)
-    await transfer.accept(fake_etcd, await transfer.propose_acceptance(fake_etcd, KEYS, 0.0))
+    await procedure.import_metadata(other := FakeEtcd(), KEYS, export, 0.0, lambda size: None)
+    await procedure.accept(fake_etcd, await procedure.propose_acceptance(fake_etcd, KEYS, 0.0))
     for store in fake_etcd, other:
         assert map_log.Head.parse(store.server.keys[KEYS.map].value)
         assert (await numbers_of(store, KEYS)).epoch == 2 + EPOCH_GAP

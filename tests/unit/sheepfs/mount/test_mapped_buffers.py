@@ -12,7 +12,8 @@ from fakes.mount_process import TIMEOUT_S, environment
 # In a new process and without huge pages, so that no earlier use has mapped the memory.
 CHECK = """
 import ctypes, mmap, os
-from sheepfs import buffers, kernels
+from sheepfs import kernels
+from sheepfs.runtime import buffers
 from sheepfs.kernels import socket_queues
 
 PR_SET_THP_DISABLE, PRESENT, EXCLUSIVE = 41, 1 << 63, 1 << 56

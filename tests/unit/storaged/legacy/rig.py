@@ -101,7 +101,7 @@ def history(rng, *, crashes):
 
 
 def unpack(archive, directory):
-    """Unpack a stored archive, given by its path below tests/."""
+    """Unpack a stored archive, given by its path below tests/unit/storaged."""
     directory.mkdir(exist_ok=True)
     subprocess.run(["tar", "-xf", Path(__file__).parents[1] / archive, "-C", directory], check=True)
     return directory

@@ -1,6 +1,6 @@
 """The stored directories of format 8, and what is in them.
 
-    PYTHONPATH=tests .venv/bin/python -m offline.segment_directories
+    PYTHONPATH=tests .venv/bin/python -m unit.storaged.offline.segment_directories
 
 makes them again. Never do so once the format is released (I17).
 """

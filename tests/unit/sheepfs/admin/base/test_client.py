@@ -3,13 +3,12 @@
 import ast
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from fakes.one_node import one_node
 from fakes.snapshot_taker import KEYS
-from sheepfs import api
+from harness.paths import REPOSITORY
 from sheepfs.admin.base import session, settings
 from sheepfs.admin.base.client import open_client, with_cluster
 from sheepfs.admin.disks import attachments, vdis
@@ -18,17 +17,26 @@ from sheepfs.admin.platforms import console_users
 from sheepfs.admin.transfer.images import export_image, import_image
 from sheepfs.core.errors import VdiNotFoundError
 
-OPERATIONS = ("*.py", "ebs/*.py", "transfer/images.py", "transfer/backup.py")
-STEPS = {"cold_settings", "cold_survey", "disks", "features", "names"}
+ADMIN = REPOSITORY / "sheepfs/admin"
+OPERATIONS = (
+    "../api/*.py", "base/*.py", "cold/*.py", "disks/*.py", "health/*.py", "health/history/*.py",
+    "nodes/*.py", "platforms/**/*.py", "repair/*.py", "transfer/images.py", "transfer/backup.py",
+)  # fmt: skip
+STEPS = (
+    "base/features.py", "base/names.py", "cold/shard_check.py", "cold/survey.py", "disks/steps.py",
+    "health/cold_settings.py", "nodes/lost_mounts.py", "repair/files.py", "repair/map_merge.py",
+    "repair/missing_copies.py", "repair/object_users.py",
+)  # fmt: skip
 """Modules with the steps that operations share."""
 
 
 def test_no_operation_insists_on_a_part_of_a_client():
+    assert [pattern for pattern in (*OPERATIONS, *STEPS) if not any(ADMIN.glob(pattern))] == []
     assert not [
         f"{path.name}: {function.name} needs @with_{part.lower()}"
         for pattern in OPERATIONS
-        for path in Path(api.__file__).parent.glob(pattern)
-        if path.stem not in STEPS
+        for path in ADMIN.glob(pattern)
+        if str(path.relative_to(ADMIN)) not in STEPS
         for function in ast.parse(path.read_text()).body
         if isinstance(function, ast.AsyncFunctionDef) and not function.name.startswith("_")
         for first in function.args.args[:1]

@@ -1,14 +1,17 @@
-"""A target in memory, and a disk that is backed up to it without a cluster."""
+"""A target in memory, and a disk that is backed up to it without a cluster.
+
+tests/e2e/test_backup_mount.py also runs this under each release, so it imports the released paths.
+"""
 
 from __future__ import annotations
 
 import time
 
-from sheepfs.admin.backup.targets.points import Point
-from sheepfs.admin.backup.targets.reading import read_point
-from sheepfs.admin.backup.targets.repository import Repository
-from sheepfs.admin.backup.targets.store import Listed, MissingError
-from sheepfs.admin.backup.targets.writing import Base, write_point
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.reading import read_point
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import Listed, MissingError
+from sheepfs.api.backups.writing import Base, write_point
 from sheepfs.volume.stored_image import Change
 
 BLOCK = 4096

@@ -10,6 +10,7 @@ from e2e.soak import slow
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.admin.backup.schedules import running
 from sheepfs.admin.backup.targets import catalogue, locking, restoring, sending
+from sheepfs.admin.backup.targets.choosing import choose_all
 from sheepfs.admin.backup.targets.directory import DirectoryStore
 from sheepfs.admin.backup.targets.following import newest_points
 from sheepfs.admin.backup.targets.index import PAGE_BYTES
@@ -58,7 +59,7 @@ async def test_a_catalogue_of_format_1_is_read():
     repository = Repository(DirectoryStore(str(FIXTURE / "target")), key)
     assert {point.name for point in await repository.points()} == {"old.raw", "deleted.raw"}
     for skip_deleted, names in ((False, ["new.raw", "deleted.raw"]), (True, ["new.raw"])):
-        assert [each.name for each in await catalogue.choose_all(repository, skip_deleted)] == names
+        assert [each.name for each in await choose_all(repository, skip_deleted)] == names
 
 
 async def test_more_disks_need_no_more_listings_and_more_points_no_more_reads(sites):
@@ -109,7 +110,7 @@ async def test_a_forged_deletion_destroys_nothing_and_the_next_run_undoes_it(sit
     target.age(days=99)
     assert not (await prune(target.open(), Keep(last=1))).forgotten
     await forge(target, stored(target)[-1], is_deleted=True)
-    assert {point.name for point in await catalogue.choose_all(target.open())} == {"a", "b"}
+    assert {point.name for point in await choose_all(target.open())} == {"a", "b"}
     assert not (await prune(target.open(), Keep(last=1))).forgotten
     await run(second, "dr")
     assert not second.names
