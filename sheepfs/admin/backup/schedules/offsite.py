@@ -231,7 +231,7 @@ async def apply(
         )
         nursery = await stack.enter_async_context(trio.open_nursery())
         based: set[str] = set()
-        follower = None
+        follower, ended = None, list[str]()
         with outcome.step(step):
             repository = await _open_within(list_s, stack, client, target)
             if list_s < math.inf:

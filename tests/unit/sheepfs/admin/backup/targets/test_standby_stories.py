@@ -12,6 +12,7 @@ from sheepfs.admin.backup.targets.pruning import prune
 from sheepfs.admin.backup.targets.retention import Keep
 from sheepfs.admin.base.client import Client
 from sheepfs.cluster.connecting import join
+from sheepfs.metadata.vm_sets import VmSet
 from sim import meters
 from sim.ageing import LIMITS
 from sim.machine import HOST, SimEtcd
@@ -28,16 +29,24 @@ from unit.sheepfs.admin.backup.targets.two_sites import target_in_memory
 pytestmark = slow
 
 
-async def send(target, number, base=None):
+async def send(target, number, base=None, **facts):
     """Back up a disk of one block, which holds a number."""
     image = Blocks(BLOCK, {0: (b"%d" % number).ljust(BLOCK)})
     return await back_up(
-        target.open(), image, base, versions={"c/2": number}, tag=f"t{number}", copies=1
+        target.open(), image, base, versions={"c/2": number}, tag=f"t{number}", copies=1, **facts
     )
 
 
-@pytest.mark.parametrize("lost", ["before promote", "during promote", "before remove"])
-def test_a_lost_target_holds_up_neither_promotion_nor_removal(lost):
+@pytest.mark.parametrize(
+    ("lost", "vm_set"),
+    [
+        ("before promote", None),
+        ("during promote", None),
+        ("during promote", VmSet((2,), "vm")),
+        ("before remove", None),
+    ],
+)
+def test_a_lost_target_holds_up_neither_promotion_nor_removal(lost, vm_set):
     async def hung_run(client):
         with pytest.raises(leases.LeaseLostError):
             await running.run_now(client, "s")
@@ -47,7 +56,7 @@ def test_a_lost_target_holds_up_neither_promotion_nor_removal(lost):
         await add(client, every_s=300 * 86400, standby="nas")
         base = await send(target, 1)
         assert not (await running.run_now(client, "s")).errors
-        await send(target, 2, base)
+        await send(target, 2, base, vm_set=vm_set)
         target.hangs, target.lost_at = True, "/pack-"
         async with trio.open_nursery() as nursery:
             if lost != "during promote":
