@@ -392,7 +392,7 @@ class BackupReader:
 
 
 def _parse_header(content: bytes) -> BackupHeader:
-    """Parse a header whose checksum is verified; unknown fields are refused."""
+    """Parse a verified header; unknown fields are refused, unknown settings skipped."""
     kinds: dict[str, type | tuple[type, ...]] = {"int": int, "str": str, "float": (int, float)}
     try:
         raw: dict[str, Any] = json.loads(content)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Self
 
 from sheepfs.core.names import check_attributes, is_internal, user_attributes
@@ -31,8 +31,9 @@ class DiskSettings:
 
     @classmethod
     def parse(cls, content: Mapping[str, Any]) -> Self:
-        """Check what JSON gave. Raises one of `MALFORMED`, or UsageError."""
-        found = cls(**content)
+        """Check what JSON gave, and skip a newer version's keys. Raises MALFORMED, UsageError."""
+        known = {each.name for each in fields(cls)}
+        found = cls(**{name: value for name, value in content.items() if name in known})
         limits = {"mode": 1 << 12, "uid": 1 << 32, "gid": 1 << 32}
         for name in (*limits, "iops", "bandwidth"):
             value = getattr(found, name)

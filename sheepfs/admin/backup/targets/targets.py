@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 
 import trio
@@ -188,7 +188,8 @@ async def opened(
 ) -> AsyncIterator[Repository]:
     """Open a target by its name. Raises VdiNotFoundError, and see `Repository.check`."""
     record = await _record(client, name)
-    key, access = Key(record.key), S3Access(**record.s3)
+    known = {each.name: record.s3[each.name] for each in fields(S3Access) if each.name in record.s3}
+    key, access = Key(record.key), S3Access(**known)
     async with opened_at(record.url, key, access, name, as_of=as_of) as repository:
         await sides.learn(client, repository)
         yield repository
