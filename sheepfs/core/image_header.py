@@ -1,4 +1,4 @@
-"""What the first bytes of a disk image say about it. Pure, and no bytes make it fail.
+"""What the first bytes of a disk image say about it. Pure; no bytes make `read_header` fail.
 
 Source: QEMU's docs/interop (qcow2, qed_spec), and VMware's Virtual Disk Format 5.0.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import posixpath
 import re
 import struct
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 HEAD = 64 << 10
@@ -30,11 +31,13 @@ FORMAT_SIGNATURES = {
     rb"vhdxfile": "vhdx",
     rb"WithoutFreeSpace|WithouFreSpacExt": "parallels",
 }
+QCOW_HEADER = struct.Struct(">4sIQII")
+"""The magic, the version, the offset and length of the backing file's name, the cluster bits."""
+QCOW2_DATA_FILE, QCOW2_BACKING_FORMAT = 0x44415441, 0xE2792ACA
+"""Types of header extensions."""
 _UNNAMED = "an unnamed file"
 _MAX_NAME_BYTES = 1023
 _QCOW2_HAS_DATA_FILE = 1 << 2
-_QCOW2_BACKING_FORMAT = 0xE2792ACA
-_QCOW2_DATA_FILE = 0x44415441
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,28 +88,33 @@ def read_header(head: bytes) -> ImageHeader | None:
 
 
 def _qcow(kind: str, head: bytes) -> ImageHeader:
-    version, name_offset, name_length, size = struct.unpack_from(">IQI4xQ", head, 4)
+    name_offset, name_length, size = struct.unpack_from(">QI4xQ", head, 8)
     backing_file = _name(head, name_offset, name_length) if name_offset else ""
     if kind == "qcow":
         return ImageHeader(kind, size, backing_file)
-    features, header_length = struct.unpack_from(">Q20xI", head, 72) if version > 2 else (0, 72)
-    extensions = _qcow2_extensions(head, header_length)
-    backing_format = extensions.get(_QCOW2_BACKING_FORMAT, "")
-    data_file = ""
-    if features & _QCOW2_HAS_DATA_FILE:
-        data_file = extensions.get(_QCOW2_DATA_FILE) or _UNNAMED
-    return ImageHeader(kind, size, backing_file, backing_format, data_file)
+    names = {each: _name(head, *place) for each, *place in qcow2_extensions(head, len(head) - 7)}
+    data_file = (names.get(QCOW2_DATA_FILE) or _UNNAMED) if qcow2_has_data_file(head) else ""
+    return ImageHeader(kind, size, backing_file, names.get(QCOW2_BACKING_FORMAT, ""), data_file)
 
 
-def _qcow2_extensions(head: bytes, offset: int) -> dict[int, str]:
-    found = {}
-    while offset + 8 <= len(head):
+def qcow2_has_data_file(head: bytes) -> bool:
+    """Return whether a qcow2 keeps its data in another file. Raises struct.error if cut off."""
+    has_features = QCOW_HEADER.unpack_from(head)[1] > 2
+    return has_features and bool(struct.unpack_from(">Q", head, 72)[0] & _QCOW2_HAS_DATA_FILE)
+
+
+def qcow2_extensions(head: bytes, end: int) -> Iterator[tuple[int, int, int]]:
+    """Yield the type, offset and length of each header extension that begins before `end`.
+
+    Raises struct.error if `head` is cut off. An extension's contents may reach beyond `head`.
+    """
+    offset = struct.unpack_from(">I", head, 100)[0] if QCOW_HEADER.unpack_from(head)[1] > 2 else 72
+    while offset < end:
         kind, length = struct.unpack_from(">II", head, offset)
         if not kind:
             break
-        found[kind] = _name(head, offset + 8, length)
+        yield kind, offset + 8, length
         offset += 8 + length + -length % 8
-    return found
 
 
 def _vmdk_parent(head: bytes) -> str:

@@ -19,7 +19,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from sheepfs.core import image_header
 from sheepfs.core.errors import MALFORMED, UsageError
+from sheepfs.core.image_header import QCOW2_BACKING_FORMAT, QCOW2_DATA_FILE, QCOW_HEADER
 
 HEAD_BYTES = 64 << 10
 """QEMU and VMware write all names within this many bytes from the start of an image."""
@@ -31,11 +33,6 @@ SELF_CONTAINED = frozenset(
 )
 """QEMU opens no other file for these formats. It refuses a VDI or VHDX that has a parent."""
 
-QCOW_HEADER = struct.Struct(">4sIQII")
-"""The magic, the version, the offset and length of the backing file's name, the cluster bits."""
-_QCOW2_DATA_FILE, _QCOW2_BACKING_FORMAT = 0x44415441, 0xE2792ACA
-"""Types of header extensions."""
-_QCOW2_HAS_DATA_FILE = 1 << 2
 _QED_HAS_BACKING_FILE, _QED_IS_BACKED_BY_RAW = 1 << 0, 1 << 2
 _VHD_DIFFERENCING = 4
 _SECTOR = 512
@@ -106,19 +103,6 @@ def guess_format(head: bytes) -> str:
     return next((name for magic, name in _SIGNATURES.items() if re.match(magic, head)), RAW)
 
 
-def _qcow2_extensions(head: bytes) -> dict[int, bytes]:
-    """Return the header extensions of a qcow2 image by their types."""
-    _, version, name_offset, _, cluster_bits = QCOW_HEADER.unpack_from(head)
-    offset, found = 72 if version == 2 else struct.unpack_from(">I", head, 100)[0], {}
-    while offset < (name_offset or 1 << min(cluster_bits, 21)):
-        kind, length = struct.unpack_from(">II", head, offset)
-        if not kind:
-            break
-        found[kind] = _part(head, offset + 8, length)
-        offset += 8 + length + -length % 8
-    return found
-
-
 def _expect(condition: object) -> None:
     if not condition:
         raise ValueError
@@ -145,12 +129,14 @@ def _qcow(head: bytes) -> list[Link]:
 
 
 def _qcow2(head: bytes) -> list[Link]:
-    name, extensions, found = _qcow_backing(head, (2, 3)), _qcow2_extensions(head), []
-    has_features = QCOW_HEADER.unpack_from(head)[1] >= 3
-    if has_features and struct.unpack_from(">Q", head, 72)[0] & _QCOW2_HAS_DATA_FILE:
-        found.append(Link(DATA, _text(extensions.get(_QCOW2_DATA_FILE, b"")), RAW))
+    name, found = _qcow_backing(head, (2, 3)), []
+    _, _, name_offset, _, cluster_bits = QCOW_HEADER.unpack_from(head)
+    places = image_header.qcow2_extensions(head, name_offset or 1 << min(cluster_bits, 21))
+    extensions = {kind: _part(head, offset, length) for kind, offset, length in places}
+    if image_header.qcow2_has_data_file(head):
+        found.append(Link(DATA, _text(extensions.get(QCOW2_DATA_FILE, b"")), RAW))
     if name:
-        found.append(Link(BACKING, name, _text(extensions.get(_QCOW2_BACKING_FORMAT, b""))))
+        found.append(Link(BACKING, name, _text(extensions.get(QCOW2_BACKING_FORMAT, b""))))
     return found
 
 

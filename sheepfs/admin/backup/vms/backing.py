@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 
 from sheepfs.admin.hypervisor import image_links
-from sheepfs.admin.hypervisor.image_links import BACKING, DATA, QCOW_HEADER, RAW, Link
+from sheepfs.admin.hypervisor.image_links import BACKING, DATA, RAW, Link
 from sheepfs.admin.hypervisor.image_links import HEAD_BYTES as HEAD_BYTES
 from sheepfs.core.errors import UsageError
+from sheepfs.core.image_header import QCOW_HEADER
 
 _NAME_LENGTH = slice(16, 20)
 _MAX_NAME_BYTES = 1023
