@@ -26,7 +26,6 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 
 from sheepfs.admin.backup.targets import (
     catalogue,
@@ -148,35 +147,20 @@ async def prune(
     grace_s = max(DELETED_S, keep.reach_s(interval_s)) if deleted_s is None else deleted_s
     expired = await _expired(repository, listing, now - max(grace_s, within_s)) if ruled else {}
     sets = await _sets(repository, list(arrivals))
-    surplus = partial(_surplus, keep=keep, arrivals=arrivals, period=period)
-    is_explicit = deleted_s is not None
-    outdated = _outdated(sets, ruled, surplus, expired, is_explicit=is_explicit)
-    for history in sides.histories(list(arrivals), repository.kept_sides):
-        of_side = await _sets(repository, history)
-        unneeded = _outdated(of_side, ruled, surplus, expired, is_explicit=is_explicit)
-        outdated -= set(history) - unneeded
+    rules = _Rules(keep, period, arrivals, ruled, expired, is_explicit=deleted_s is not None)
+    unspared = {point for point in ruled if (point.cluster, point.vdi) not in spared}
     old = {
         point
-        for point in outdated
-        if (point.cluster, point.vdi) not in spared
-        and not (within_s and arrivals[point] >= now - within_s)
+        for point in unspared & await rules.outdated_on_every_side(repository, sets)
+        if not (within_s and arrivals[point] >= now - within_s)
         and not _is_arriving(point, arriving)
     }
-    data = await repository.objects(DATA)
-    overwritten = await _find_overwritten(repository)
-    checked = {point for point in ruled if (point.cluster, point.vdi) not in spared}
-    forgotten, damage = await _unless_damaged(repository, sets, checked, old, data)
-    failure = overwritten or damage
-    forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
-    states = sets.states_of(arrivals.keys() - forgotten)
-    forgotten = [point for point in forgotten if point not in states]
+    plan = await _plan(repository, sets, set(arrivals), unspared, old, abandoned_after_s)
     if not dry_run:
-        return await _carry_out(
-            repository, forgotten, data, failure, bool(overwritten), abandoned_after_s, patient
-        )
-    if failure is not None:
-        raise failure
-    return Pruned(tuple(forgotten), 0, 0)
+        return await _carry_out(repository, plan, abandoned_after_s, patient)
+    if plan.failure is not None:
+        raise plan.failure
+    return Pruned(plan.forgotten, 0, 0)
 
 
 def _is_arriving(point: Point, arriving: Collection[str]) -> bool:
@@ -200,32 +184,81 @@ async def _sets(repository: Repository, points: Sequence[Point]) -> Sets:
     return Sets(points, () if is_plain else (await catalogue.read(repository)).deleted_ids)
 
 
-def _outdated(
-    sets: Sets,
-    ruled: Collection[Point],
-    surplus: Callable[[list[Point]], list[Point]],
-    expired: Mapping[tuple[str, float], str],
-    *,
-    is_explicit: bool,
-) -> set[Point]:
-    """Return which of the `ruled` points neither their disk nor their VM keeps.
+@dataclass(frozen=True, slots=True)
+class _Rules:
+    """What one prune's retention makes of the `ruled` points, before any check for safety."""
 
-    Args:
-        is_explicit: the caller has said how long deleted disks are kept.
-    """
-    old: set[Point] = set()
-    due: set[Point] = set()
-    for points in sets.disks:
-        if own := [point for point in points if point in ruled]:
-            old.update(surplus(own))
-            due.update(_expiring(own, expired, also_manual=is_explicit))
-    kept = sets.kept(surplus, ruled)
-    newest = (points[-1] for points in sets.disks)
-    # A VM lives as long as any of its disks does, be it only its state disk.
-    living = {(p.cluster, vm_of(p)) for p in newest if vm_of(p) and p not in due}
-    alive = (p for p in kept if (p.cluster, vm_of(p)) in living and not sets.missing(p))
-    needed = {member for point in alive for member in sets.members(point)}
-    return (old - kept) | (due if is_explicit else due - needed)
+    keep: Keep
+    period: Callable[[float, str], str]
+    arrivals: Mapping[Point, float]
+    ruled: Collection[Point]
+    expired: Mapping[tuple[str, float], str]
+    is_explicit: bool
+    """The caller has said how long deleted disks are kept."""
+
+    async def outdated_on_every_side(self, repository: Repository, sets: Sets) -> set[Point]:
+        """Return the points that neither all `sets` nor any one side of a split cluster keeps."""
+        outdated = self._outdated(sets)
+        for history in sides.histories(list(self.arrivals), repository.kept_sides):
+            outdated -= set(history) - self._outdated(await _sets(repository, history))
+        return outdated
+
+    def _outdated(self, sets: Sets) -> set[Point]:
+        """Return which of the `ruled` points neither their disk nor their VM keeps."""
+        old: set[Point] = set()
+        due: set[Point] = set()
+        for points in sets.disks:
+            if own := [point for point in points if point in self.ruled]:
+                old.update(self._surplus(own))
+                due.update(self._expiring(own))
+        kept = sets.kept(self._surplus, self.ruled)
+        newest = (points[-1] for points in sets.disks)
+        # A VM lives as long as any of its disks does, be it only its state disk.
+        living = {(p.cluster, vm_of(p)) for p in newest if vm_of(p) and p not in due}
+        alive = (p for p in kept if (p.cluster, vm_of(p)) in living and not sets.missing(p))
+        needed = {member for point in alive for member in sets.members(point)}
+        return (old - kept) | (due if self.is_explicit else due - needed)
+
+    def _expiring(self, group: Sequence[Point]) -> list[Point]:
+        """Return one disk's points that expire because the disk was deleted."""
+        if (spared := self.expired.get((group[-1].disk, group[-1].born))) is None:
+            return []
+        # A backup that was made by hand may be the archive of a disk that was then deleted.
+        return [each for each in group if (each.schedule or self.is_explicit) and each.id != spared]
+
+    def _surplus(self, points: list[Point]) -> list[Point]:
+        """Return the points of one disk that `keep` does not keep."""
+        return retention.surplus_despite_false_dates(
+            points, self.keep, lambda point: point.created, self.arrivals.__getitem__, self.period
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """The points to forget, and the only objects that the sweep may delete from `DATA`."""
+
+    forgotten: tuple[Point, ...]
+    data: list[Listed]
+    failure: SheepError | None
+    was_overwritten: bool
+
+
+async def _plan(
+    repository: Repository,
+    sets: Sets,
+    listed: set[Point],
+    ruled: set[Point],
+    old: set[Point],
+    abandoned_after_s: float,
+) -> _Plan:
+    """Plan to forget the `old` points, except those that damage, a pin or a staying disk keeps."""
+    data = await repository.objects(DATA)
+    overwritten = await _find_overwritten(repository)
+    forgotten, damage = await _unless_damaged(repository, sets, ruled, old, data)
+    forgotten = await pins.unpinned(repository, forgotten, abandoned_after_s)
+    states = sets.states_of(listed.difference(forgotten))
+    forgotten = [point for point in forgotten if point not in states]
+    return _Plan(tuple(forgotten), data, overwritten or damage, bool(overwritten))
 
 
 async def _unless_damaged(
@@ -260,52 +293,24 @@ async def disks_to_spare(client: Client) -> dict[tuple[str, int], str]:
     return {(cluster, record.id): name for name, record in marked.items()}
 
 
-def _surplus(
-    points: list[Point],
-    keep: Keep,
-    arrivals: dict[Point, float],
-    period: Callable[[float, str], str],
-) -> list[Point]:
-    """Return the points of one disk that `keep` does not keep."""
-    return retention.surplus_despite_false_dates(
-        points, keep, lambda point: point.created, arrivals.__getitem__, period
-    )
-
-
 async def _carry_out(
-    repository: Repository,
-    forgotten: Sequence[Point],
-    data: list[Listed],
-    failure: SheepError | None,
-    was_overwritten: bool,
-    abandoned_after_s: float,
-    patient: bool,
+    repository: Repository, plan: _Plan, abandoned_after_s: float, patient: bool
 ) -> Pruned:
-    """Forget points, sweep, and renew the locks. An earlier `failure` is raised only afterwards."""
-    done, garbage = Pruned(tuple(forgotten), 0, 0), []
+    """Forget points, sweep, and renew the locks. The plan's `failure` is raised only afterwards."""
+    done, garbage, failure = Pruned(plan.forgotten, 0, 0), [], plan.failure
     try:
-        if not was_overwritten:
-            await repository.delete([marker_name(point.id) for point in forgotten])
-            garbage = await _sweep(repository, data, abandoned_after_s, patient)
+        if not plan.was_overwritten:
+            await repository.delete([marker_name(point.id) for point in plan.forgotten])
+            garbage = await _sweep(repository, plan.data, abandoned_after_s, patient)
     except (DamagedError, DeniedError) as error:
         failure = failure or error
     try:
-        done = await _count_and_lock(repository, done, garbage, was_overwritten)
+        done = await _count_and_lock(repository, done, garbage, plan.was_overwritten)
     except DamagedError as error:
         failure = failure if isinstance(failure, DamagedError) else error
     if failure is not None:
         raise failure
     return done
-
-
-def _expiring(
-    group: Sequence[Point], expired: Mapping[tuple[str, float], str], *, also_manual: bool
-) -> list[Point]:
-    """Return one disk's points that expire because the disk was deleted."""
-    if (spared := expired.get((group[-1].disk, group[-1].born))) is None:
-        return []
-    # A backup that was made by hand may be the archive of a disk that was then deleted.
-    return [each for each in group if (each.schedule or also_manual) and each.id != spared]
 
 
 async def _expired(
