@@ -211,18 +211,12 @@ async def apply(
 
     async def update(disk: str) -> None:
         point = points[disk]
-        with outcome.step(disk):
-            # Reading every disk every few minutes would cost too much: scrubs do it.
-            await restoring.update(client, repository, point, deep=False, of_set=marks[disk])
-            current[disk] = point.created
-            vdi = (await vdis.get(client, disk)).id
-            # A disk that has only joined is not missed once its VM does without it.
-            has_joined = not (schedule.matches(disk) or is_state_disk(disk))
-            is_released = has_joined or point.id in unused
-            received = members.Member(name, vdi, target, point.created, is_released, point.id)
-            await _record_received(client, received, known.get(vdi))
-        releases[disk](*work[disk], marks[disk])
-        _free_if_failed(outcome, disk)
+        # Reading every disk every few minutes would cost too much: scrubs do it.
+        await restoring.update(client, repository, point, deep=False, of_set=marks[disk])
+        current[disk] = point.created
+        vdi = (await vdis.get(client, disk)).id
+        received = members.Member(name, vdi, target, point.created, disk in released, point.id)
+        await _record_received(client, received, known.get(vdi))
 
     async with AsyncExitStack() as stack:
         stack.enter_context(plain_errors())
@@ -242,14 +236,8 @@ async def apply(
             )
             based = set((await client.catalog.names.all()).values())
             repository.check_not_archived()
-        unused = members.out_of_use(points.values())
-        # Also by its original: an earlier run may be fetching it under its former name.
-        work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
-        due = _disks_to_update(work, marks, based, outcome)
-        releases = {
-            disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
-        }
-        await outcome.transfers.each(update, due)
+        released = _released(schedule, points)
+        await _update_due(update, points, marks, based, outcome, stack)
         ended = await follower.delete_replaced(current) if follower else []
         nursery.cancel_scope.cancel()
     await members.enrol(client, ())
@@ -268,22 +256,41 @@ async def _open_within(
     raise UnreachableError(f"no answer within {limit_s:.0f} s")
 
 
-def _disks_to_update(
-    work: Mapping[str, Sequence[Hashable]], marks: dict[str, str], based: set[str], outcome: Outcome
-) -> list[str]:
-    """Return those that may start now.
+def _released(schedule: ScheduleRecord, points: Mapping[str, Point]) -> set[str]:
+    """Return the disks that are not missed once their VMs do without them."""
+    unused = members.out_of_use(points.values())
+    joined = {disk for disk in points if not (schedule.matches(disk) or is_state_disk(disk))}
+    return joined | {disk for disk, point in points.items() if point.id in unused}
 
-    Args:
-        work: what the update of each disk reserves.
-        marks: of each disk's set.
-        based: the disks that exist here already. These go first.
-    """
+
+async def _update_due(
+    update: Callable[[str], Awaitable[None]],
+    points: Mapping[str, Point],
+    marks: Mapping[str, str],
+    based: set[str],
+    outcome: Outcome,
+    stack: AsyncExitStack,
+) -> None:
+    """Reserve and update the disks that may start now. The `based` ones exist, and go first."""
+
+    async def update_and_release(disk: str) -> None:
+        with outcome.step(disk):
+            await update(disk)
+        releases[disk](*work[disk], marks[disk])
+        _free_if_failed(outcome, disk)
+
+    # Also by its original: an earlier run may be fetching it under its former name.
+    work = {disk: (disk, ("original", point.disk)) for disk, point in sorted(points.items())}
     due = [disk for disk in work if all(map(outcome.may_start, work[disk]))]
     # Slow disks of one set would otherwise fetch alternate runs, and complete none.
     slow = based.intersection(work).difference(due)
     waiting = {marks[disk] for disk in slow if not is_state_disk(disk)} - {""}
     due = [disk for disk in due if marks[disk] not in waiting]
-    return sorted(due, key=lambda disk: disk not in based)
+    due.sort(key=lambda disk: disk not in based)
+    releases = {
+        disk: stack.enter_context(outcome.reserve(*work[disk], marks[disk])) for disk in due
+    }
+    await outcome.transfers.each(update_and_release, due)
 
 
 async def _record_received(client: Client, new: members.Member, old: members.Member | None) -> None:
