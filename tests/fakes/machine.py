@@ -93,6 +93,9 @@ class FakeMachine(Machine):
     def missing_programs(self, *names):
         return [name for name in names if name in self.missing]
 
+    def is_installing(self):
+        return False
+
     def execute(self, line, environment=None):
         self.commands.append(text := " ".join(line))
         start = max(filter(text.startswith, self.answers), key=len, default=None)
@@ -133,6 +136,9 @@ class FakeMachine(Machine):
 
     def disk_mounts(self):
         return {path: str(number) for number, path in enumerate(self.openers)}
+
+    def server_of(self, connection):
+        return 0
 
     def describe_openers(self, mount):
         return self.openers.get(mount, "")

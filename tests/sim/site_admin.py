@@ -5,11 +5,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from unittest.mock import patch
 
-from sheepctl.commands import host_locks
+from fakes.machine import FakeOperator
 from sheepfs.admin.base.client import open_client
 from sheepfs.net.transport import TCP
+from sheephost.machine.machine import Machine
+from sheephost.procedures.await_locks import await_locks
 from sim.enumeration.admin import Admin, _parsed
 from sim.hosts import Host, Program, Site
 from sim.machine import HOST
@@ -30,8 +33,6 @@ class SiteAdmin(Admin):
             super().installed(),
             patch.object(TCP, "connect", lambda address: HOST.get().connect(address)),
             patch.object(socket, "gethostname", lambda: HOST.get().host_name),
-            # Hosts start while the operator's commands run, and all share one stdout.
-            patch.multiple(host_locks, answer=lambda *_: 0, say=lambda *_: None),
         ):
             yield
 
@@ -48,4 +49,6 @@ class SiteAdmin(Admin):
         return sum(statuses[drive.node]["pulled_bytes"] for drive in host.drives)
 
     async def _await_locks(self) -> None:
-        await host_locks.host_await_locks(_parsed("host await-locks /mnt"))
+        # This procedure reads no file of the host.
+        machine, where = Machine(Path("/nonexistent")), _parsed("cluster status")
+        await await_locks(machine, FakeOperator(), where, Path("/mnt"))

@@ -1,27 +1,35 @@
 """`sheepctl host restart` at a simulated site, with a stand-in for each host's systemd."""
 
-import socket
+import shutil
 from fnmatch import fnmatch
 from functools import partial
 from itertools import count
+from subprocess import CompletedProcess
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from e2e.soak import always_or_in_soak, in_soak, slow
-from sheepctl.commands import host_restart
-from sheepctl.commands.host_restart import HostRestart
+from fakes.machine import FakeMachine, FakeOperator
 from sheepfs.admin.health.health import get_health
 from sheepfs.admin.nodes.hosts import known_host, maintain
 from sheepfs.core.errors import TerminalError
-from sheephost.system import restart_check, running_programs, trial_start
+from sheepfs.identity.roles import Role
+from sheepfs.runtime.feedback import SHOW_NOTE
+from sheephost.procedures.restart import HostRestart
 from sheephost.system.restart_turn import Turn
-from sheephost.system.running_programs import Program
 from sim.machine import HOST
 from sim.truth.story import DATA, tell
 
 NODE, SCHEDULER = "sheepfs-storaged@disk1.service", "sheepfs-scheduler.service"
 OLD_PID = 1
+
+
+class HostMachine(FakeMachine):
+    async def execute_async(self, line):
+        _, verb, _, unit = line
+        return CompletedProcess(line, await self.systemctl(verb, unit), "", "it does not start")
 
 
 class Hosts:
@@ -35,50 +43,55 @@ class Hosts:
         outcomes: host -> what its last command said.
     """
 
-    def __init__(self, site, admin):
+    def __init__(self, site, admin, directory):
+        self._directory = directory
         self._hosts, self._admin = {host.name: host for host in site.hosts}, admin
         self._pids = count(OLD_PID + 1)
         self.restarts, self.broken, self.outcomes = {}, set(), {}
         self.ending, self.installs = set(), False
         self.unstartable, self.enabled_units = set(), []
 
-    def programs(self, patterns):
-        found = []
+    def machine(self, name):
+        machine = HostMachine(self._directory / name, name=name, address="")
+        machine.identity = SimpleNamespace(me=SimpleNamespace(id=name, role=Role.NODE))
+        machine.is_installing = lambda: self.installs
+        shutil.rmtree(machine.local_units, ignore_errors=True)
+        machine.write(f"proc/{OLD_PID}/stat")
+        if not (exe := machine.proc / f"{OLD_PID}/exe").is_symlink():
+            exe.symlink_to("/bin/python (deleted)")
+        for unit in self.enabled_units:
+            machine.write(machine.local_units / "multi-user.target.wants" / unit)
+        machine.systemctl = partial(self._systemctl, name)
+        machine.answers["systemctl show"] = partial(self._show, name)
+        return machine
+
+    def _show(self, name, line):
+        blocks = []
         for unit in (NODE, SCHEDULER):
-            pid = self.restarts.get((socket.gethostname(), unit), OLD_PID)
+            pid = self.restarts.get((name, unit), OLD_PID)
             if pid != OLD_PID and unit == SCHEDULER and unit in self.broken:
                 pid = next(self._pids)  # It crashes again and again.
             if pid != OLD_PID and unit in self.ending:
                 continue
-            if any(fnmatch(unit, pattern) for pattern in patterns):
-                found.append(Program(unit, pid))
-        return found
-
-    def enabled(self, patterns):
-        return [u for u in self.enabled_units if any(fnmatch(u, each) for each in patterns)]
-
-    async def try_unit(self, unit):
-        if unit in self.unstartable:
-            raise TerminalError(f"{unit} does not start")
+            if any(fnmatch(unit, pattern) for pattern in line[line.index("--") + 1 :]):
+                blocks.append(f"Id={unit}\nActiveState=active\nMainPID={pid}\n")
+        return "\n".join(blocks)
 
     async def unfinished(self):
         async with self._admin.session() as session:
             findings = (await get_health(session)).findings
         return sorted(each.text for each in findings if each.code == "work-unfinished")
 
-    def is_outdated(self, program):
-        return program.pid == OLD_PID
-
-    def is_installing(self):
-        return self.installs
-
-    async def restart(self, units):
+    async def _systemctl(self, name, verb, unit):
+        if verb == "start":  # It is a trial.
+            return int(NODE in self.unstartable)
         assert all(host.drives[0].is_up for host in self._hosts.values())
-        (unit,), host = units, self._hosts[socket.gethostname()]
+        host = self._hosts[name]
         self.restarts[host.name, unit] = next(self._pids)
         if unit == NODE:
             host.drives[0].kept_down += NODE in self.broken
             await host.drives[0].stop()
+        return 0
 
     async def run(self, *names, timeout_s=25, called=""):
         """Run the command on these hosts at once, by default on all."""
@@ -87,8 +100,9 @@ class Hosts:
             HOST.set(self._hosts[name]._unit)
             async with self._admin.session() as session:
                 try:
-                    command = HostRestart(session, called or name, timeout_s, everything=False)
-                    self.outcomes[name] = f"done: {await command.run()}"
+                    machine = self.machine(name)
+                    command = HostRestart(machine, session, called or name, timeout_s, False)
+                    self.outcomes[name] = f"done: {await command.run_for(FakeOperator())}"
                 except TerminalError as error:
                     self.outcomes[name] = str(error)
 
@@ -101,18 +115,13 @@ class Hosts:
 
 
 @pytest.fixture
-def play(monkeypatch):
+def play(tmp_path):
     def play(story, copies=3):
         async def with_hosts(site, admin, file):
-            hosts = Hosts(site, admin)
-            for name in ("programs", "is_outdated", "is_installing", "restart", "enabled"):
-                monkeypatch.setattr(running_programs, name, getattr(hosts, name))
-            monkeypatch.setattr(trial_start, "try_unit", hosts.try_unit)
+            hosts = Hosts(site, admin, tmp_path)
             await story(site, admin, hosts)
             await file.write(0, DATA, dsync=True)
 
-        monkeypatch.setattr(restart_check, "own_address", lambda _: None)
-        monkeypatch.setattr(host_restart, "_machine", lambda: socket.gethostname())
         outcome = tell(with_hosts, copies, watches_health=False)
         assert not outcome.problem, outcome.problem
 
@@ -254,10 +263,11 @@ def test_a_program_that_ends_without_an_error_has_failed_too(play):
 
 
 @in_soak
-def test_a_disk_with_one_copy_holds_nobody_up(play, capsys):
+def test_a_disk_with_one_copy_holds_nobody_up(play):
     async def story(site, admin, hosts):
+        SHOW_NOTE.set((notes := []).append)
         await hosts.run()
         assert hosts.said("done") == 3, hosts.outcomes
+        assert "disks with data there stall" in " ".join(notes)
 
     play(story, copies=1)
-    assert "disks with data there stall" in capsys.readouterr().err

@@ -8,12 +8,12 @@ from released.storaged.peering.peering_notes import encode_note
 
 from e2e.soak import slow
 from fakes.drive import Drive
-from sheepctl.commands.cluster_upgrade import _check_settled
 from sheepfs.admin.repair.cluster_check import ClusterCheck
 from sheepfs.admin.repair.damage import accept_outdated
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.core.withheld import withheld_sum
+from sheephost.procedures.upgrade import _check_settled
 from sim.lost_logs import content_after_start, listed, told
 from sim.outages import NEW, OLD, ZEROS, configure, content, end, health, oldest, prepare, start
 from sim.stories import change, tell

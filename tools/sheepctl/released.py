@@ -25,6 +25,7 @@ from sheephost.plan.guard import UNCHANGED, Planner
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Progress, Stage, Step
 from sheephost.plan.unfinished import Work, record_on
+from sheephost.procedures import restart
 from sheephost.restore import restored_host
 from sheephost.system import host_etcd, host_plan
 
@@ -71,6 +72,16 @@ class HostEtcd(host_etcd.HostEtcd):
     set_aside = staticmethod(partial(host_etcd.set_aside, HERE))
     settle = staticmethod(partial(host_etcd.settle, HERE))
     stop = staticmethod(partial(host_etcd.stop, HERE))
+
+
+class HostRestart(restart.HostRestart):
+    """One run of `host restart` on this host."""
+
+    def __init__(self, session: Session, host: str, timeout_s: float, everything: bool) -> None:
+        super().__init__(HERE, session, host, timeout_s, everything)
+
+    async def run(self) -> list[str]:
+        return await self.run_for(Terminal(Namespace(), is_quiet=True))
 
 
 def exclusively(path: Path | None = None) -> AbstractContextManager[None]:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout
 
 from sheepctl.output import confirm
+from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.text import printable
 from sheephost.machine.machine import Machine
 from sheephost.plan.plan import Plan
@@ -22,6 +23,11 @@ def machine_of(arguments: Namespace) -> Machine:
         arguments.machine = Machine()
     machine: Machine = arguments.machine
     return machine
+
+
+def where_of(arguments: Namespace) -> Address:
+    """Return the cluster that the command line or the host's settings name."""
+    return Address(arguments.etcd, arguments.cluster)
 
 
 def has_flag(arguments: Namespace, name: str) -> bool:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from contextlib import suppress
 
 from sheepctl.commands.drive_changes import drive_add
 from sheepctl.json_errors import error_content
 from sheepctl.output import answer, print_json, print_table
-from sheepctl.terminal import machine_of
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.session import open_session
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.nodes.host_states import Host
@@ -20,12 +19,9 @@ from sheepfs.admin.nodes.hosts import (
     ok_to_stop,
 )
 from sheepfs.admin.nodes.nodes import StopCheck, silent_nodes
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.net.transport import TCP
+from sheepfs.core.errors import UsageError
 from sheepfs.runtime.units import format_duration, parse_duration
-from sheephost.plan.unfinished import Work, record_on
-from sheephost.procedures.upkeep import Upkeep
-from sheephost.system.enrollment import refuse_expired
+from sheephost.procedures import upkeep
 from sheephost.system.known_cluster import with_current_members
 
 
@@ -114,29 +110,17 @@ async def host_add_disk(arguments: Namespace) -> int:
 
 
 async def host_upkeep(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    if TCP.identity is not None:
-        refuse_expired(machine, TCP.identity.directory)
-    async with open_session(arguments) as session:
-        upkeep, work = (
-            Upkeep(machine, session, arguments.etcd),
-            Work(session, record_on(machine.name(), "host upkeep")),
-        )
-        async with work.running():
-            # A full etcd takes no record, but some chores need no write.
-            with suppress(SheepError):
-                await work.take()
-            await upkeep.run(renews_now=arguments.renew)
-            content = {
-                "renewed": upkeep.is_renewed,
-                "metadata": upkeep.metadata,
-                "unsealed_nodes": sorted(upkeep.unsealed),
-                "locked_nodes": sorted(upkeep.locked),
-                "failed": {chore: str(error) for chore, error in upkeep.failed.items()},
-            }
-            if failure := upkeep.failure():
-                # Released scripts look for either the result or the error on standard output.
-                answer(arguments, content | error_content(failure), *upkeep.lines)
-                raise failure
-            answer(arguments, content, *upkeep.lines)
-    return 0
+    machine, terminal = machine_of(arguments), Terminal(arguments, is_quiet=True)
+    done = await upkeep.keep_up(machine, terminal, where_of(arguments), renews_now=arguments.renew)
+    content = {
+        "renewed": done.is_renewed,
+        "metadata": done.metadata,
+        "unsealed_nodes": sorted(done.unsealed),
+        "locked_nodes": sorted(done.locked),
+        "failed": {chore: str(error) for chore, error in done.failed.items()},
+    }
+    if done.failure:
+        # Released scripts look for either the result or the error on standard output.
+        answer(arguments, content | error_content(done.failure), *done.lines)
+        raise done.failure
+    return answer(arguments, content, *done.lines)

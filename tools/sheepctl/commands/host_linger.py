@@ -1,158 +1,24 @@
-"""`sheepctl host linger`: a host that shuts down waits for the guests that need it.
-
-Always holds:
-- A host announces its shutdown before it reads who else did, and counts those as gone. So of two
-  hosts that shut down at once, at least one knows that it cannot rely on the other.
-- The announcement outlives the command, until the host's services have stopped.
-"""
+"""The command `sheepctl host linger`."""
 
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Collection
-from contextlib import suppress
 
-import trio
-
-from sheepctl.output import answer, say
-from sheepctl.terminal import machine_of
-from sheepfs.admin.base.session import Session
-from sheepfs.admin.nodes.host_states import Host, etcd_without, is_at
-from sheepfs.admin.nodes.hosts import hosts_with
-from sheepfs.admin.nodes.node_groups import without
-from sheepfs.admin.nodes.nodes import silent_nodes
-from sheepfs.admin.nodes.shard_gaps import ShardGaps
-from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError
-from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import Purpose
-from sheepfs.core.stripes import COLD_POOLS
-from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError, leased
+from sheepctl.output import answer
+from sheepctl.terminal import Terminal, machine_of, where_of
+from sheepfs.core.errors import UsageError
 from sheepfs.runtime.units import format_duration, parse_duration
-from sheephost.machine.machine import Machine
-from sheephost.system.enrollment import host_name
-from sheephost.system.host_plan import own_address
-from sheephost.system.known_cluster import with_current_members
-
-LONGEST_S = 900.0
-"""Below TimeoutStopSec of sheepfs-linger.service."""
-WITHOUT_ETCD_S = 30.0
-ANNOUNCED_S = 30
-POLL_S = 1.0
-LAST_LOOK_S = 3.0
-"""For other waiting hosts to see that the guests are gone, before etcd loses its quorum."""
+from sheephost.procedures import linger
 
 
 async def host_linger(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
     longest_s = parse_duration(arguments.length, "--for")
-    if not 0 < longest_s <= LONGEST_S:
+    if not 0 < longest_s <= linger.LONGEST_S:
         raise UsageError(f"--for {arguments.length}: use a time of up to 15m")
-    wait = _Wait(machine, longest_s)
-    with trio.move_on_after(longest_s), wait.patience:
-        while True:
-            with suppress(*NO_ANSWER, LeaseGoneError):
-                async with machine.open_session(
-                    await with_current_members(machine, arguments)
-                ) as session:
-                    await wait.until_unneeded(session)
-                return answer(arguments, {"ok": True, "disks": []}, "no disk needs this host")
-            await trio.sleep(POLL_S)
-    if wait.patience.cancelled_caught or not wait.disks:
-        raise UnreachableError("etcd does not answer: whether disks need this host is not known")
-    line = f"giving up after {format_duration(longest_s)}; still in use: {', '.join(wait.disks)}"
-    answer(arguments, {"ok": False, "disks": wait.disks}, line)
+    machine, terminal = machine_of(arguments), Terminal(arguments, is_quiet=True)
+    disks = (await linger.linger(machine, terminal, where_of(arguments), longest_s)).disks
+    if not disks:
+        return answer(arguments, {"ok": True, "disks": []}, "no disk needs this host")
+    line = f"giving up after {format_duration(longest_s)}; still in use: {', '.join(disks)}"
+    answer(arguments, {"ok": False, "disks": disks}, line)
     return 1
-
-
-class _Wait:
-    """One host's wait.
-
-    Attributes:
-        disks: those that needed this host at the last look.
-        patience: ends when etcd has not answered for too long.
-    """
-
-    def __init__(self, machine: Machine, longest_s: float) -> None:
-        self._machine = machine
-        self._longest_s = longest_s
-        self.disks: list[str] = []
-        self.patience = trio.move_on_after(WITHOUT_ETCD_S)
-
-    async def until_unneeded(self, session: Session) -> None:
-        """Return once no disk in use needs this host. Raises NO_ANSWER, LeaseGoneError."""
-        async with leased(session.store, ANNOUNCED_S) as lease:
-            is_last_of_etcd = await self._update(session, lease)
-            if self.disks:
-                await self._follow(session, lease)
-            if is_last_of_etcd:
-                await trio.sleep(LAST_LOOK_S)
-
-    async def _follow(self, session: Session, lease: int) -> None:
-        async def until_released() -> None:
-            # A whole look waits for hosts that are off, and etcd may be gone before it ends.
-            while await session.catalog.vdis.locks():  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-            nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(until_released)
-            while self.disks:
-                await trio.sleep(POLL_S)
-                await self._update(session, lease)
-            nursery.cancel_scope.cancel()
-
-    async def _update(self, session: Session, lease: int) -> bool:
-        """Look again; return whether etcd loses its quorum with this host."""
-        disks, is_last_of_etcd = await _look(self._machine, session, lease)
-        self.patience.deadline = trio.current_time() + WITHOUT_ETCD_S
-        if disks and disks != self.disks:
-            longest = format_duration(self._longest_s)
-            say(f"waiting for the users of {', '.join(disks)}, for {longest} at most")
-        self.disks = disks
-        return is_last_of_etcd
-
-
-async def _look(machine: Machine, session: Session, lease: int) -> tuple[list[str], bool]:
-    """Announce the shutdown; return the disks that need this host, and whether etcd does."""
-    found = await session.cluster_map()
-    hosts = await hosts_with(session, found, await session.statuses(found), names={})
-    me = _this_one(machine, [host for host in hosts if host.address])
-    if me is None:
-        return [], False
-    stopping = session.keys.stopping
-    await session.store.commit(
-        Transaction([], [Put(stopping + me.address, me.address.encode(), lease)])
-    )
-    announced = {kv.value.decode() for kv in (await session.store.list(stopping))[0]}
-    going = [host for host in hosts if host.address in announced]
-    # Who answers is asked afterwards: an announcement ends when its host has stopped.
-    found = await session.cluster_map()
-    statuses = await session.statuses(found)
-    gone = silent_nodes(found, statuses)
-    gone.update(node for host in going for node in host.nodes)
-    pools = without(found, me.nodes, gone, ShardGaps.of(statuses)).stopped
-    members = [
-        member._replace(answers=False) if any(is_at(member, host) for host in going) else member
-        for member in await session.store.members()
-    ]
-    is_last_of_etcd = me.keeps_metadata and bool(etcd_without(members, me))
-    # Without etcd no node can be voted out, so each one that stops would stall all its groups.
-    # Any disk may read cold data.
-    stalls_all = is_last_of_etcd or any(pool in COLD_POOLS for pool in pools)
-    return await _in_use(session, found.pools if stalls_all else pools), is_last_of_etcd
-
-
-def _this_one(machine: Machine, hosts: Collection[Host]) -> Host | None:
-    here = [host for host in hosts if own_address(machine, [host.address])]
-    return next(iter([*here, *(host for host in hosts if host.name == host_name(machine))]), None)
-
-
-async def _in_use(session: Session, pools: Collection[int]) -> list[str]:
-    """Return the names of the VDIs that somebody holds and that have data in these pools."""
-    vdis = session.catalog.vdis
-    names = []
-    for vdi, lock in (await vdis.locks()).items() if pools else ():
-        with suppress(VdiNotFoundError):
-            if lock.purpose != Purpose.RESYNC and await vdis.pools_of(vdi) & {*pools}:
-                names.append((await vdis.find(vdi))[0])
-    return sorted(names)

@@ -1,128 +1,20 @@
-"""`sheepctl host await-locks`: guests start once their disks can be used.
-
-libvirt and Proxmox VE try an automatic start only once, so the mount's unit waits for two things:
-
-- The locks of the former mount have ended. etcd renews all leases when it starts, so however long
-  the power was off, its disks stay locked for the first seconds.
-- The placement groups serve. After an outage they may wait for a late host.
-
-Every wait has a limit, because the rest of the boot waits too.
-
-The unit runs this only for a new mount, so no program waits for the former one any more. The
-command records that, which ends the alarm about a vanished mount.
-"""
+"""The command `sheepctl host await-locks`."""
 
 from __future__ import annotations
 
-import math
-import os
 from argparse import Namespace
-from contextlib import suppress
 
-import trio
-
-from sheepctl.output import answer, say
-from sheepctl.terminal import machine_of
-from sheepfs.admin.nodes.lost_mounts import dismiss_lost_mount
-from sheepfs.admin.nodes.readiness import Readiness, readiness
-from sheepfs.core.node_status import answering
-from sheepfs.metadata.store import NO_ANSWER
-from sheepfs.mount.mountpoint import resolve
-from sheepfs.mount.worker_paths import front_of
-from sheephost.machine.machine import Machine
-
-LONGEST_S = 60.0
-"""For the locks."""
-POLL_S = 0.5
-WHOLE_S = 600.0
-"""For everything. It must stay below the unit's TimeoutStartSec, or systemd stops the mount."""
-LATE_HOST_S = 300.0
-"""For absent nodes, without which no disk works."""
-SOUND_POOL_S = 30.0
-"""For absent nodes, from when the disks of some pool work without them."""
-GROUPS_POLL_S = 2.0
-SAY_EVERY_S = 15.0
+from sheepctl.output import answer
+from sheepctl.terminal import Terminal, machine_of, where_of
+from sheephost.procedures import await_locks
 
 
 async def host_await_locks(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    began, mount = trio.current_time(), resolve(str(arguments.mount))
-    are_locks_gone = await _await_locks(machine, arguments, mount)
-    problems = list(await _await_groups(machine, arguments, began))
-    if not are_locks_gone:
-        problems.append(f"disks may still be locked for {mount}")
-    if not problems:
-        lines = f"no former mount at {mount} has locks", "all groups serve"
+    machine, terminal = machine_of(arguments), Terminal(arguments, is_quiet=True)
+    done = await await_locks.await_locks(machine, terminal, where_of(arguments), arguments.mount)
+    if not done.problems:
+        lines = f"no former mount at {done.mount} has locks", "all groups serve"
         return answer(arguments, {"ok": True}, *lines)
     advice = "some guests may fail to start: see sheepctl cluster status"
-    answer(arguments, {"ok": False, "reasons": problems}, *problems, advice)
+    answer(arguments, {"ok": False, "reasons": done.problems}, *done.problems, advice)
     return 1
-
-
-async def _await_locks(machine: Machine, arguments: Namespace, mount: str) -> bool:
-    """Return whether the locks of the former mount have ended in time."""
-    host = machine.name()
-    former: set[tuple[int, int]] | None = None
-    with trio.move_on_after(LONGEST_S):
-        while True:
-            with suppress(*NO_ANSWER):
-                async with machine.open_session(arguments) as session:
-                    locks = (await session.catalog.vdis.locks()).values()
-                held = {
-                    (lock.vdi, lock.generation)
-                    for lock in locks
-                    if lock.owner.startswith(f"{host}:")
-                    and front_of(lock.owner).endswith(f":{mount}")
-                }
-                # Locks that come later are those of the mount that runs.
-                former = held if former is None else former & held
-                if not former:
-                    async with machine.open_session(arguments) as session:
-                        await dismiss_lost_mount(session, host, mount)
-                    return True
-            await trio.sleep(POLL_S)
-    return False
-
-
-async def _await_groups(machine: Machine, arguments: Namespace, began: float) -> tuple[str, ...]:
-    """Wait until all groups serve, or for too long; return why some do not."""
-    found = Readiness(lacking=("the cluster does not answer",))
-    said_at, sound_since = -math.inf, math.inf
-    with trio.move_on_at(began + WHOLE_S):
-        while (found := await _look(machine, arguments)).reasons:
-            now = trio.current_time()
-            is_sound = found.has_sound_pool and not found.resuming
-            sound_since = min(sound_since, now) if is_sound else math.inf
-            if not found.resuming and now >= min(began + LATE_HOST_S, sound_since + SOUND_POOL_S):
-                break
-            if _has_mount_ended(machine):
-                break
-            if now >= said_at + SAY_EVERY_S:
-                said_at = now
-                say(f"guests cannot start yet: {'; '.join(found.reasons)}")
-            await trio.sleep(GROUPS_POLL_S)
-    return found.reasons
-
-
-def _has_mount_ended(machine: Machine) -> bool:
-    """Return whether the unit's mount has crashed. systemd restarts it only after this command."""
-    pid = os.environ.get("MAINPID", "")
-    return pid.isdecimal() and not (machine.proc / pid).exists()
-
-
-async def _look(machine: Machine, arguments: Namespace) -> Readiness:
-    try:
-        async with machine.open_session(arguments) as session:
-            cluster_map = await session.cluster_map()
-            if not cluster_map.nodes:
-                return Readiness()  # A new cluster has no disks to wait for.
-            statuses = answering(await session.statuses(cluster_map))
-    except NO_ANSWER as error:
-        return Readiness(lacking=(f"etcd does not answer: {error}",))
-    # A node that has not seen this map yet cannot say which of its groups are peering.
-    newest = {
-        node: status
-        for node, status in statuses.items()
-        if status.epoch is None or status.epoch >= cluster_map.epoch
-    }
-    return readiness(cluster_map, newest)

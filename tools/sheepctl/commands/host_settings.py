@@ -31,7 +31,7 @@ _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi"
 
 def host_check_settings(arguments: Namespace) -> int:
     host_file = Path(service.SETTINGS_FILE)
-    paths = _files()
+    paths = _files(host_file)
     problems = [problem for path in paths for problem in _problems(path)]
     files = [str(path) for path in paths if path.exists()]
     all_well = f"found no mistake in {', '.join(files)}" if files else f"there is no {host_file}"
@@ -40,13 +40,13 @@ def host_check_settings(arguments: Namespace) -> int:
     return 1 if problems else 0
 
 
-def fatal_mistakes() -> list[str]:
+def fatal_mistakes(host_file: Path | None = None) -> list[str]:
     """Return the mistakes that may keep a service from starting. An unknown name does not."""
-    return [problem for path in _files() for problem in _problems(path, with_warnings=False)]
+    paths = _files(host_file or Path(service.SETTINGS_FILE))
+    return [problem for path in paths for problem in _problems(path, with_warnings=False)]
 
 
-def _files() -> list[Path]:
-    host_file = Path(service.SETTINGS_FILE)
+def _files(host_file: Path) -> list[Path]:
     paths = [host_file]
     for kind in ("storaged", "mount"):
         paths += sorted(host_file.parent.glob(f"{host_file.name}-{kind}-*"))

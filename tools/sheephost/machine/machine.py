@@ -28,7 +28,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.metadata import etcd_probe
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.store import Endpoint
-from sheepfs.mount import mountpoint, openers
+from sheepfs.mount import keeper, mountpoint, openers
 from sheepfs.net.transport import TCP
 from sheepfs.runtime import mountinfo
 from sheephost.machine.files import sync
@@ -95,6 +95,17 @@ class Machine(Paths):
     def missing_programs(self, *names: str) -> list[str]:
         """Return those of these programs that are not installed."""
         return [name for name in names if shutil.which(name) is None]
+
+    def is_installing(self) -> bool:
+        """Return whether apt or dpkg runs, so that a program might find half of its files."""
+        try:
+            with self.apt_lock.open("rb") as lock:
+                os.lockf(lock.fileno(), os.F_TEST, 0)
+        except FileNotFoundError:
+            return False
+        except (BlockingIOError, PermissionError):
+            return True
+        return False
 
     def execute(self, line: Sequence[str], environment: Mapping[str, str] = {}) -> Done:
         """Run a program to its end, with some more variables. Raises OSError."""
@@ -186,6 +197,11 @@ class Machine(Paths):
     def disk_mounts(self) -> dict[str, str]:
         """Return the FUSE connection of each mount of sheepfs, by its path."""
         return mountpoint.connections()
+
+    def server_of(self, connection: str) -> int:
+        """Return the process that serves one of those connections; 0 if none is known."""
+        with keeper.journal_of(connection) as journal:
+            return 0 if journal is None else keeper.server(journal)
 
     def describe_openers(self, mount: str) -> str:
         """Describe the programs that have disks open in a mount; empty if there are none."""

@@ -49,6 +49,12 @@ async def guarded(operator: Operator, planner: Planner) -> Plan:
     return plan
 
 
+async def run_plan(operator: Operator, plan: Plan) -> None:
+    """Like `guarded`, for a plan that is the same in every state of the host and the cluster."""
+    get_consent(operator, plan)
+    await execute(operator, plan)
+
+
 async def approve(operator: Operator, *planners: Planner) -> list[Plan]:
     """Return the plans for the parts of a command, after one question. Raises SheepError."""
     shown = [await planner() for planner in planners]

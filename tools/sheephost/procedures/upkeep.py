@@ -6,19 +6,26 @@ Always holds: each chore is tried, whatever has become of those before it.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from sheepfs.admin.backup.targets.store import in_thread
-from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.admin.nodes.host_states import metadata_hosts
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.metadata.store import parse_endpoints
 from sheephost.drives import drive_sealing
 from sheephost.machine.machine import Machine
 from sheephost.plan.chores import outcome_of
+from sheephost.plan.guard import run_plan
+from sheephost.plan.operator import Operator
+from sheephost.plan.plan import Plan
+from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import Work, record_on
 from sheephost.restore.sealing import keep_sealed
-from sheephost.system.enrollment import keep_renewed
+from sheephost.system.enrollment import keep_renewed, refuse_expired
 from sheephost.system.host_etcd import endpoints
 from sheephost.system.host_plan import change_settings
 
@@ -26,18 +33,52 @@ PATIENCE_S = 1200.0
 """For one chore. A rotation may wait twice for its turn to restart etcd."""
 
 
-class Upkeep:
-    """One run on this host.
-
-    Args:
-        etcd: the endpoints in this host's settings.
+@dataclass(frozen=True, slots=True)
+class Upkept:
+    """What an upkeep has done.
 
     Attributes:
         lines: what was done, for people.
-        failed: the errors, by chore.
         metadata: the hosts that run etcd.
         unsealed, locked: by node, why its drive lacks the cluster key, or will stay locked.
+        failed: the errors, by chore.
+        failure: the error of the whole run, if it has one.
     """
+
+    lines: Sequence[str]
+    is_renewed: bool
+    metadata: Sequence[str]
+    unsealed: Mapping[int, str]
+    locked: Mapping[int, str]
+    failed: Mapping[str, SheepError]
+    failure: SheepError | None
+
+
+async def keep_up(
+    machine: Machine, operator: Operator, where: Where, *, renews_now: bool = False
+) -> Upkept:
+    """Try all chores. Raises SheepError only if none could begin."""
+    if machine.identity is not None:
+        refuse_expired(machine, machine.identity.directory)
+    async with machine.open_session(where) as session:
+        run = _Upkeep(machine, session, where.etcd)
+        work, failure = Work(session, record_on(machine.name(), "host upkeep")), None
+        try:
+            async with work.running():
+                # A full etcd takes no record, but some chores need no write.
+                with suppress(SheepError):
+                    await work.take()
+                await run_plan(operator, run.plan(renews_now))
+                run.raise_failures()
+        except SheepError as error:
+            failure = error
+    return Upkept(
+        run.lines, run.is_renewed, run.metadata, run.unsealed, run.locked, run.failed, failure
+    )
+
+
+class _Upkeep:
+    """One run. It gathers the fields of `Upkept`. `etcd` has the endpoints in the settings."""
 
     def __init__(self, machine: Machine, session: Session, etcd: str) -> None:
         self._machine = machine
@@ -50,22 +91,24 @@ class Upkeep:
         self.unsealed: dict[int, str] = {}
         self.locked: dict[int, str] = {}
 
-    async def run(self, *, renews_now: bool) -> None:
-        """Try all chores."""
-        await self._try("etcd's members", self._follow_members, PATIENCE_S)
-        await self._try("the certificate", partial(self._renew, renews_now), PATIENCE_S)
-        await self._try("the secrets", self._seal_secrets, PATIENCE_S)
-        # Each drive has a limit of its own. A common one would let hung drives starve the others.
-        await self._try("the drives' keys", self._seal_drives, math.inf)
-        await self._try("unlocking at boot", self._check_boot, math.inf)
+    def plan(self, renews_now: bool) -> Plan:
+        """Return a step for each chore. None of them raises."""
+        chores: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
+            ("etcd's members", self._follow_members, PATIENCE_S),
+            ("the certificate", partial(self._renew, renews_now), PATIENCE_S),
+            ("the secrets", self._seal_secrets, PATIENCE_S),
+            # Each drive has its own limit. A common one would let hung drives starve the others.
+            ("the drives' keys", self._seal_drives, math.inf),
+            ("unlocking at boot", self._check_boot, math.inf),
+        ]
+        return Plan([Step(chore[0], partial(self._try, *chore)) for chore in chores])
 
-    def failure(self) -> SheepError | None:
-        """Return an error that names each chore which has failed, if any has."""
-        if not self.failed:
-            return None
-        is_usage = all(isinstance(error, UsageError) for error in self.failed.values())
-        kind = UsageError if is_usage else TerminalError
-        return kind("\n".join(f"{chore}: {error}" for chore, error in self.failed.items()))
+    def raise_failures(self) -> None:
+        """Raise an error that names each chore which has failed, if any has."""
+        if self.failed:
+            is_usage = all(isinstance(error, UsageError) for error in self.failed.values())
+            kind = UsageError if is_usage else TerminalError
+            raise kind("\n".join(f"{chore}: {error}" for chore, error in self.failed.items()))
 
     async def _try(self, chore: str, do: Callable[[], Awaitable[None]], patience_s: float) -> None:
         if error := await outcome_of(do, patience_s):

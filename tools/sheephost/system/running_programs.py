@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import sheepfs
 from sheepfs.core.errors import TerminalError
-from sheepfs.mount import keeper, worker_paths
+from sheepfs.mount import worker_paths
 from sheephost.machine.machine import Machine
 from sheephost.system import host_etcd
 
@@ -99,8 +99,7 @@ def _workers_of(machine: Machine, unit: str) -> dict[str, int]:
     front, found = _mount_point_of(unit), {}
     for path, connection in sorted(machine.disk_mounts().items()):
         if path != front and worker_paths.front_of(path) == front:
-            with keeper.journal_of(connection) as journal:
-                found[path] = 0 if journal is None else keeper.server(journal)
+            found[path] = machine.server_of(connection)
     return found
 
 
@@ -145,18 +144,6 @@ def _predates_source(process: Path) -> bool:
 def _start_ticks(process: Path) -> int:
     """Return the ticks from the boot to a process's start. Source: proc(5), stat, field 22."""
     return int((process / "stat").read_text().rpartition(")")[2].split()[19])
-
-
-def is_installing(machine: Machine) -> bool:
-    """Return whether apt or dpkg runs. A program that started now might find half of its files."""
-    try:
-        with machine.apt_lock.open("rb") as lock:
-            os.lockf(lock.fileno(), os.F_TEST, 0)
-    except FileNotFoundError:
-        return False
-    except (BlockingIOError, PermissionError):
-        return True
-    return False
 
 
 async def restart(machine: Machine, units: Sequence[str]) -> None:

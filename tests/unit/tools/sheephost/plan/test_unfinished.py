@@ -1,6 +1,7 @@
 """The record of a procedure outlives its command, and health tells of it."""
 
 import socket
+from pathlib import Path
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.work_records import WorkRecord
+from sheephost.machine.machine import Machine
 from sheephost.plan import unfinished
 from sheephost.plan.unfinished import forget, recorded
 from sheephost.system.restart_turn import Turn
@@ -32,7 +34,9 @@ async def told(session):
 
 
 def replacing(session):
-    return recorded(session, "drive replace", [3, "/dev/my drive"], "node 3")
+    return recorded(
+        Machine(Path("/nonexistent")), session, "drive replace", [3, "/dev/my drive"], "node 3"
+    )
 
 
 async def test_work_that_runs_or_has_succeeded_is_no_finding(session, autojump_clock):

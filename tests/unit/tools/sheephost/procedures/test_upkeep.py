@@ -33,14 +33,17 @@ async def failures(session):
         (trio.sleep_forever, "has not ended within"),
     ],
 )
-async def test_a_bad_chore_stops_no_other(site, monkeypatch, capsys, autojump_clock, fault, said):
+async def test_a_bad_chore_stops_no_other(
+    site, machine, monkeypatch, capsys, autojump_clock, fault, said
+):
     session, members = site.session("host1"), AsyncMock(side_effect=fault)
-    monkeypatch.setattr(host, "open_session", lambda _: nullcontext(session))
+    machine.open_session = lambda _: nullcontext(session)
     monkeypatch.setattr(session.store, "members", members)
-    monkeypatch.setattr(upkeep, "PATIENCE_S", 30)
     monkeypatch.setattr(drive_sealing, "seal_drives", AsyncMock(return_value={2: "it hangs"}))
     monkeypatch.setattr(upkeep, "keep_sealed", AsyncMock(return_value=[]))
-    arguments = Namespace(etcd="127.0.0.1:1", renew=False, json=True)
+    arguments = Namespace(
+        etcd="127.0.0.1:1", cluster="test", renew=False, json=True, machine=machine
+    )
     with pytest.raises(TerminalError, match=said):
         await host.host_upkeep(arguments)
     printed = json.loads(capsys.readouterr().out)

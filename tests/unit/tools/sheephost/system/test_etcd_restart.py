@@ -10,31 +10,31 @@ from typing import Any, cast
 import pytest
 import trio
 
-from fakes.memory_etcd import FakeEtcd, FakeServer
+from fakes.machine import FakeMachine
+from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.identity.credentials import Peer
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheephost.system import etcd_restart
 from sheephost.system.etcd_restart import EtcdRestart
 
 HOSTS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
 
-class Hosts:
+class Hosts(FakeMachine):
     """Three hosts, each with a member of etcd."""
 
-    def __init__(self) -> None:
-        self.server = FakeServer()
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
         self.away: set[str] = set()
         self.restarted = 0
 
     async def members(self) -> list[EtcdMember]:
         return [EtcdMember(host, (host,), host not in self.away) for host in HOSTS]
 
-    def restart(self, *command: str) -> None:
+    def run(self, *command: str) -> None:
         assert command == ("systemctl", "restart", "etcd")
         assert not self.away, "one after the other"
         self.restarted += 1
@@ -44,16 +44,15 @@ class Hosts:
         cast(Any, store).members = self.members
         session = SimpleNamespace(store=store, keys=KEYS)
         me = Peer(f"node-{host}", Role.NODE, host, 0.0, (host, "127.0.0.1"))
-        await EtcdRestart(cast(Any, session), me).do()
+        await EtcdRestart(self, cast(Any, session), me).do()
 
 
 @pytest.fixture
-def hosts(monkeypatch: pytest.MonkeyPatch) -> Hosts:
+def hosts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Hosts:
     async def at_once(function: Callable[..., object], *arguments: object, **_) -> object:
         return function(*arguments)
 
-    hosts = Hosts()
-    monkeypatch.setattr(etcd_restart, "run", hosts.restart)
+    hosts = Hosts(tmp_path)
     # The clock would jump while a thread restarts etcd.
     monkeypatch.setattr("trio.to_thread.run_sync", at_once)
     return hosts
@@ -91,15 +90,11 @@ async def test_none_restarts_that_the_others_need(hosts: Hosts) -> None:
     assert not hosts.restarted
 
 
-def test_only_an_etcd_that_goes_by_this_identity_is_restarted(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    settings = tmp_path / "etcd"
-    monkeypatch.setattr(etcd_restart, "SETTINGS", settings)
-    assert not EtcdRestart.is_needed(tmp_path)
-    settings.write_text(f"ETCD_TRUSTED_CA_FILE={tmp_path}/authority.crt\n")
-    assert EtcdRestart.is_needed(tmp_path)
-    assert not EtcdRestart.is_needed(tmp_path / "other")
+def test_only_an_etcd_that_goes_by_this_identity_is_restarted(machine, tmp_path: Path) -> None:
+    assert not EtcdRestart.is_needed(machine, tmp_path)
+    machine.write(machine.etcd_settings, f"ETCD_TRUSTED_CA_FILE={tmp_path}/authority.crt\n")
+    assert EtcdRestart.is_needed(machine, tmp_path)
+    assert not EtcdRestart.is_needed(machine, tmp_path / "other")
 
 
 async def test_who_waits_long_for_his_turn_still_has_it_alone(

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 import trio
 
+from fakes.machine import FakeOperator
 from fakes.waiting import DEADLINE_S
-from sheepctl.commands import cluster_upgrade
-from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
 from sheepfs.admin.base.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UsageError
+from sheephost.procedures.upgrade import _lead_through, behind
 
 
 def map_of(*addresses: str) -> ClusterMap:
@@ -47,9 +46,7 @@ def test_an_older_program_leads_nobody() -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 3])
-async def test_nobody_waits_for_what_never_comes(
-    copies: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_nobody_waits_for_what_never_comes(copies, notes, autojump_clock) -> None:
     """What has one copy, or lies in a cluster of one host, stands still while that restarts."""
     nodes = map_of(*(f"10.0.0.{number}:7000" for number in range(1, copies + 1))).nodes
     groups = {3: (PlacementGroup(1, tuple(nodes)),), 1: (PlacementGroup(1, (1,)),)}
@@ -62,12 +59,11 @@ async def test_nobody_waits_for_what_never_comes(
         async def statuses(self, _: ClusterMap) -> Answers:
             return {n: {"version": __version__, "incarnation": 1} for n in nodes}
 
-    monkeypatch.setattr(cluster_upgrade, "POLL_S", 0.001)
+    operator = FakeOperator()
     with trio.fail_after(DEADLINE_S):
-        await cluster_upgrade._lead_through(cast(Any, Session()), "10.0.0.1", [1])
-    printed = capsys.readouterr()
-    assert "Now 10.0.0.1" in printed.out
-    assert "while node 1 restarts, 1 groups of 1 copies" in printed.err
+        await _lead_through(operator, Session(), "10.0.0.1", [1])
+    assert "Now 10.0.0.1" in operator.lines[0]
+    assert "while node 1 restarts, 1 groups of 1 copies" in notes[-1]
 
 
 def session_of(status):
@@ -80,9 +76,9 @@ def session_of(status):
     return SimpleNamespace(cluster_map=cluster_map, statuses=statuses)
 
 
-async def test_a_node_that_stays_away_holds_up_the_others_and_is_named(autojump_clock, capsys):
+async def test_a_node_that_stays_away_holds_up_the_others_and_is_named(autojump_clock, notes):
     with pytest.raises(trio.TooSlowError), trio.fail_after(60):
-        await cluster_upgrade._lead_through(session_of("no answer"), "host1", [1])
-    assert capsys.readouterr().err.count("node 1, which does not answer") == 1
+        await _lead_through(FakeOperator(), session_of("no answer"), "host1", [1])
+    assert " ".join(notes).count("node 1, which does not answer") == 1
     statuses = {1: {"version": "0.1.0"}, 2: "no answer"}
     assert list(behind(map_of("a:1", "b:1"), statuses, "0.2.0")) == ["b", "a"]

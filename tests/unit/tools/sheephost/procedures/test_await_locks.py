@@ -8,11 +8,15 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from fakes.memory_etcd import FakeEtcd
+from fakes.snapshot_taker import KEYS
 from harness.paths import REPOSITORY
 from sheepctl.commands import host_locks
 from sheepfs.admin.health.checks.verdict import assess
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UnreachableError
+from sheepfs.metadata.catalog import Catalog
+from sheephost.procedures import await_locks as procedure
 
 
 def cluster(pools, down=(), **status):
@@ -42,7 +46,7 @@ def giving(result):
 
 
 @pytest.fixture
-def await_locks(monkeypatch, tmp_path):
+def await_locks(machine, tmp_path):
     """Run the command while the cluster is `before`, and `after` from a moment on."""
 
     async def run(before, until_s=float("inf"), after=SERVING):
@@ -53,23 +57,23 @@ def await_locks(monkeypatch, tmp_path):
             if (now := before if trio.current_time() - began < until_s else after) is None:
                 raise UnreachableError("no answer")
             yield SimpleNamespace(
-                catalog=SimpleNamespace(vdis=SimpleNamespace(locks=giving({}))),
+                catalog=Catalog(FakeEtcd(machine.server), KEYS),
                 cluster_map=giving(now[0]),
                 statuses=giving(now[1]),
             )
 
-        monkeypatch.setattr(host_locks, "open_session", open_session)
-        monkeypatch.setattr(host_locks, "dismiss_lost_mount", giving(None))
-        code = await host_locks.host_await_locks(Namespace(mount=tmp_path, json=False))
+        machine.open_session = open_session
+        arguments = Namespace(mount=tmp_path, json=False, etcd="", cluster="", machine=machine)
+        code = await host_locks.host_await_locks(arguments)
         return code, round(trio.current_time() - began)
 
     return run
 
 
 @pytest.mark.parametrize("before", [PEERING, RESTARTED, REJOINING, LATE_HOST, OLD_MAP])
-async def test_guests_start_when_the_groups_serve(await_locks, autojump_clock, capsys, before):
+async def test_guests_start_when_the_groups_serve(await_locks, autojump_clock, notes, before):
     assert await await_locks(before, until_s=100) == (0, 100)
-    assert "guests cannot start yet" in capsys.readouterr().err
+    assert "guests cannot start yet" in notes[0]
 
 
 async def test_a_degraded_cluster_delays_no_guest(await_locks, autojump_clock):
@@ -79,10 +83,10 @@ async def test_a_degraded_cluster_delays_no_guest(await_locks, autojump_clock):
 @pytest.mark.parametrize(
     ("state", "limit_s", "why"),
     [
-        (LATE_HOST, host_locks.LATE_HOST_S, "pool of 3 copies wait for node 3"),
-        (SINGLE_COPIES_WAIT, host_locks.SOUND_POOL_S, "pool of 1 cop.* wait for node 3"),
-        (REJOINING, host_locks.WHOLE_S, "take no writes until another node has resynced"),
-        (None, host_locks.LATE_HOST_S, "etcd does not answer"),
+        (LATE_HOST, procedure.LATE_HOST_S, "pool of 3 copies wait for node 3"),
+        (SINGLE_COPIES_WAIT, procedure.SOUND_POOL_S, "pool of 1 cop.* wait for node 3"),
+        (REJOINING, procedure.WHOLE_S, "take no writes until another node has resynced"),
+        (None, procedure.LATE_HOST_S, "etcd does not answer"),
     ],
 )
 async def test_a_boot_goes_on_in_the_end_and_says_why(
@@ -103,12 +107,12 @@ async def test_a_pool_that_waits_for_ever_does_not_end_the_wait_for_another(
     await_locks, autojump_clock
 ):
     both = cluster({3: [(1,), (2,)], 1: [(3,)]}, down=[3])
-    assert await await_locks(both, 100, SINGLE_COPIES_WAIT) == (1, 100 + host_locks.SOUND_POOL_S)
+    assert await await_locks(both, 100, SINGLE_COPIES_WAIT) == (1, 100 + procedure.SOUND_POOL_S)
 
 
 def test_the_command_gives_up_before_systemd_would_stop_the_mount():
     unit = (REPOSITORY / "systemd/sheepfs-mount@.service").read_text()
-    assert int(re.search(r"^TimeoutStartSec=(\d+)$", unit, re.M)[1]) > host_locks.WHOLE_S
+    assert int(re.search(r"^TimeoutStartSec=(\d+)$", unit, re.M)[1]) > procedure.WHOLE_S
 
 
 @pytest.mark.parametrize("state", [PEERING, RESTARTED])
