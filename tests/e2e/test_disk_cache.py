@@ -8,7 +8,7 @@ import pytest
 
 from e2e.power import LosableDisk, missing
 from sheepfs.identity import files
-from sheephost.plan import steps
+from sheephost.machine import files as host_files
 
 
 @pytest.fixture(params=["ext4", "xfs"])
@@ -43,7 +43,7 @@ def test_identity_files_and_settings_are_durable_once_written(losable):
     for content, write in (
         ("new", lambda: files.write(path, b"new", 0o600)),
         ("renewed", lambda: files.replace(path, b"renewed")),
-        ("A=1", lambda: steps.write(path, "A=1")),
+        ("A=1", lambda: host_files.write(path, "A=1")),
     ):
         write()
         power_cycle(losable)

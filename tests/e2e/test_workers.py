@@ -24,6 +24,7 @@ from sheepfs.admin.transfer.source_locks import SourceLocks
 from sheepfs.core.errors import StillHeldError, UsageError
 from sheepfs.mount import keeper, worker_paths
 from sheepfs.mount.mountpoint import connection_at
+from sheephost.machine.machine import Machine
 from sheephost.system.departure import programs_with_disks
 
 NO_LOCK = "Is another process using the image"
@@ -237,7 +238,9 @@ def test_a_vm_in_a_worker_is_found(site):
     disk = site.disk("a")
     site.vm(f"driver=file,locking=off,filename={disk}", "none", "--image-opts")
     assert site.worker_of("a") == 1
-    assert programs_with_disks().count(f"a.raw by qemu-io ({site.vms[0].process.pid})") == 1
+    assert (
+        programs_with_disks(Machine()).count(f"a.raw by qemu-io ({site.vms[0].process.pid})") == 1
+    )
     with pytest.raises(UsageError, match="is a worker"):
         check_mount(site.folder / "1")
 
