@@ -413,9 +413,10 @@ def test_it_mounts_again_after_a_kill_and_ends_with_umount(tmp_path):
     assert not mountinfo.at(target.mount)
 
 
-def test_what_each_release_has_written_is_read(tmp_path):
+def test_what_each_release_has_written_is_read(tmp_path, soak):
     target = Target(tmp_path)
-    for release in WITH_TARGETS:
+    writers = WITH_TARGETS if soak else [WITH_TARGETS[0], releases.LATEST]
+    for release in writers:
         code = releases.unpack(release, tmp_path / release)["PYTHONPATH"]
         environment = os.environ | {"PYTHONPATH": f"{code}:{TESTS}"}
         argv = [sys.executable, "-c", RELEASED_BACKUP, code]
@@ -423,4 +424,4 @@ def test_what_each_release_has_written_is_read(tmp_path):
         trio.run(target.repository.check)
     with mount_command(*target.words):
         contents = [path.read_bytes() for path in target.files("vm")]
-    assert contents == [A + bytes(2 * BLOCK), A + bytes(BLOCK) + B] * len(WITH_TARGETS)
+    assert contents == [A + bytes(2 * BLOCK), A + bytes(BLOCK) + B] * len(writers)

@@ -19,7 +19,7 @@ from sheephost.restore.stored_authority import stored_authority
 from sheephost.system.enrollment import is_renewal_due, read_key
 
 OLD = "cfac6648"
-"""Release 0.4, whose secrets are not sealed. test_repository_upgrade.py begins with 0.5."""
+"""Release 0.4, whose secrets are not sealed. test_repository_upgrade.py has the later ones."""
 GUESTS = "libvirt-guests"
 MOUNT = "sheepfs-mount@mnt-vdis"
 DAEMONS = ("etcd", "sheepfs-storaged@disk1")

@@ -28,12 +28,13 @@ from e2e.three_hosts import (
 )
 from harness.prerequisites import needs
 from harness.scratch import SCRATCH
+from releases import LATEST
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = [in_soak, needs("apt-ftparchive", "gpg", "mmdebstrap"), pytest.mark.timeout(3600)]
 
-OLD = "cf938291"
-"""Of release 0.5, without `host restart`."""
+WITHOUT_HOST_RESTART = "cf938291"
+"""Release 0.5."""
 PAGE = "operation/upgrade.md"
 (UPGRADE,) = commands_in(PAGE, "Upgrade one host at a time")
 *STOP, CHANGE_SOURCES, UPDATE, UPGRADE_DEBIAN = commands_in(PAGE, "Upgrade Debian")
@@ -66,19 +67,24 @@ def add_repository(root, directory):
     run_in_tree(root, ADD_SOURCE.replace("http://packages.example.org", "file:/srv"))
 
 
+@pytest.fixture(scope="module", params=[LATEST, WITHOUT_HOST_RESTART])
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def trees():
+def trees(release):
     """A Debian 12 with the old packages, which has downloaded all that it will need of Debian."""
     if reason := debian_hosts.missing() or partition.missing():
         pytest.skip(reason)
-    if subprocess.run(["git", "-C", REPOSITORY, "cat-file", "-e", OLD]).returncode:
-        pytest.skip(f"not applicable: this checkout does not have {OLD}")
+    if subprocess.run(["git", "-C", REPOSITORY, "cat-file", "-e", release]).returncode:
+        pytest.skip(f"not applicable: this checkout does not have {release}")
     directory = SCRATCH / f"sheepfs-repository-upgrade-{os.getpid()}"
     steps = read_steps()
     install = f"echo '{APT_SETTINGS}' >/etc/apt/apt.conf.d/91test\n{steps.install}"
     install += " etcd-server etcd-client needrestart"
     try:
-        old = installed(replace(steps, install=install), "bookworm", directory, release=OLD)
+        old = installed(replace(steps, install=install), "bookworm", directory, release=release)
         layer = debian_hosts.Layer(directory / "downloaded", *old)
         try:
             add_repository(layer.root, directory)
@@ -136,13 +142,13 @@ def assert_took_turns(hosts, units):
     assert all(end < begin for (_, end), (begin, _) in pairwise(sorted(turns)))
 
 
-def upgrade_sheepfs(hosts):
+def upgrade_sheepfs(hosts, release):
     said = on_all_at_once(hosts, UPGRADE)
     assert sum("All storage daemons have version" in each for each in said) == 1
     assert_took_turns(hosts, DAEMONS)
     assert all(times(hosts[0], SERVICES, "ActiveExit"))
     (version,) = {n["version"] for n in json.loads(hosts[0].type("sheepctl node list --json"))}
-    assert OLD not in version
+    assert release not in version
     assert "No program here is outdated" in hosts[0].type("sheepctl host restart")
 
 
@@ -191,7 +197,7 @@ def use_all_services(host):
     assert not host.type("systemctl list-units --failed --no-legend 'sheepfs*'")
 
 
-def test_all_hosts_upgrade_at_once_and_one_goes_on_to_debian_13(hosts):
+def test_all_hosts_upgrade_at_once_and_one_goes_on_to_debian_13(hosts, release):
     first, second, third = hosts
     found_cluster(hosts)
     writers = [Writer(host, GUESTS) for host in (second, third)]
@@ -201,7 +207,7 @@ def test_all_hosts_upgrade_at_once_and_one_goes_on_to_debian_13(hosts):
         writer.system.type(f"echo '{spare}' >/etc/needrestart/conf.d/guests.conf")
         writer.wait_commits()
 
-    upgrade_sheepfs(hosts)
+    upgrade_sheepfs(hosts, release)
     update_a_library_unattended(hosts)
     stop_at_a_broken_node(first, second)
     typed(first, "\n".join(STOP))

@@ -14,6 +14,7 @@ RELEASES = {
     "64228979": "0.3",
     "cfac6648": "0.4",
     "cf938291": "0.5",
+    "1f8133bb": "0.6",
 }
 """Commit -> how the version that it reports begins; oldest first."""
 FIRST, *_, LATEST = RELEASES

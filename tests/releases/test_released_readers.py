@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import always_or_in_soak, slow
 from fakes.snapshot_taker import KEYS
-from releases import ROLLING, unpack
+from releases import LATEST, ROLLING, unpack
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.core.record_format import Record
 from sheepfs.core.unwritten import Unwritten
@@ -23,11 +23,12 @@ from storaged.membership.unmounted import note_place
 pytestmark = slow
 
 
+OLDEST, *BETWEEN, _ = ROLLING
 ROOT = Path(__file__).parents[2]
 SAMPLES = {"int": 1 << 20, "float": 7.5, "str": "x", "bool": True, "dict[str, str]": {"a": "1"}}
 
 
-@pytest.fixture(scope="module", params=ROLLING)
+@pytest.fixture(scope="module", params=always_or_in_soak([OLDEST, LATEST], BETWEEN))
 def release(request):
     return request.param
 
