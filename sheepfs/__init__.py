@@ -39,7 +39,45 @@ _NOW_IN_RUNTIME = (
     "journal", "mountinfo", "poller", "scheduler", "service", "storage_network", "syscalls",
     "tasks", "turns", "units", "write_cache",
 )  # fmt: skip
-_MOVED = dict.fromkeys(_NOW_IN_RUNTIME, "sheepfs.runtime") | {"http_service": "sheepfs.monitoring"}
+_MOVED = {
+    **{f"sheepfs.{name}": f"sheepfs.runtime.{name}" for name in _NOW_IN_RUNTIME},
+    "sheepfs.accounts": "sheepfs.cluster.accounts",
+    "sheepfs.backend": "sheepfs.core.backend",
+    "sheepfs.callbacks:ignore_answer": "sheepfs.net.link",
+    "sheepfs.connecting": "sheepfs.cluster.connecting",
+    "sheepfs.fuse.*": "sheepfs.mount",
+    "sheepfs.fuse.copies": "sheepfs.mount.copy_requests",
+    "sheepfs.fuse.daemon": "sheepfs.mount.background",
+    "sheepfs.fuse.namespace:STATFS_BLOCK": "sheepfs.mount.protocol",
+    "sheepfs.fuse.requests": "sheepfs.mount.file_requests",
+    "sheepfs.holding.abandoned": "sheepfs.cluster.abandoned",
+    "sheepfs.holding.abandoned:ASKED,ASK_TIMEOUT_S": "sheepfs.metadata.claims",
+    "sheepfs.holding.holding": "sheepfs.cluster.attachments",
+    "sheepfs.holding.holding:Attacher": "sheepfs.volume.attacher",
+    "sheepfs.holding.holding:Holding": "sheepfs.cluster.attachments:Attachments",
+    "sheepfs.holding.requests": "sheepfs.cluster.holder_requests",
+    "sheepfs.holding.work": "sheepfs.cluster.holder_operations",
+    "sheepfs.holding.work:HolderWork": "sheepfs.cluster.holder_operations:HolderOperations",
+    "sheepfs.http_service": "sheepfs.monitoring.http_service",
+    "sheepfs.kernels.cached_blocks:is_cached,read_cached": "sheepfs.kernels.local_blocks",
+    "sheepfs.layers.commits:ABANDON_S,attachment_of": "sheepfs.cluster.layer_transactions",
+    "sheepfs.layers.image": "sheepfs.volume.stored_image",
+    "sheepfs.layers.image:Objects": "sheepfs.core.stored_map",
+    "sheepfs.layers.inventory": "sheepfs.cluster.space_used",
+    "sheepfs.layers.inventory:Inventory,Replica,take_inventory": "sheepfs.replication.inventory",
+    "sheepfs.layers.inventory:PAGES_AT_ONCE,stored_entries": "sheepfs.core.stored_map",
+    "sheepfs.layers.rewriting": "sheepfs.cluster.rewriting",
+    "sheepfs.layers.sharing": "sheepfs.cluster.range_copy",
+    "sheepfs.layers.snapshots": "sheepfs.cluster.snapshots",
+    "sheepfs.listing": "sheepfs.cluster.listing",
+    "sheepfs.listing:Listing": "sheepfs.cluster.listing:NameCache",
+    "sheepfs.listing:Named": "sheepfs.cluster.listing:ListedFile",
+    "sheepfs.logs": "sheepfs.monitoring.logs",
+    "sheepfs.mount_metrics": "sheepfs.cluster.mount_metrics",
+    "sheepfs.names:DEFAULT_COPIES": "sheepfs.core.names",
+    "sheepfs.pipeline": "sheepfs.runtime.tasks",
+}
+"""The old paths of modules that no longer exist, in the form that `sheepfs.aliases` explains."""
 
 
 def __getattr__(name: str) -> object:
@@ -60,12 +98,10 @@ class _OldPaths:
     """Finds the modules that have left this folder. It is asked only if nothing else finds one."""
 
     @staticmethod
-    def find_spec(name: str, *_: object) -> object:
-        package, _dot, module = name.partition(".")
-        if package != __name__ or module not in _MOVED:
+    def find_spec(name: str, path: object, _target: object = None) -> object:
+        if not name.startswith(f"{__name__}."):
             return None
-        finder = import_module("sheepfs.aliases").Finder({name: f"{_MOVED[module]}.{module}"})
-        return finder.find_spec(name, None)
+        return import_module("sheepfs.aliases").Finder(_MOVED).find_spec(name, path)
 
 
 sys.meta_path.append(_OldPaths)

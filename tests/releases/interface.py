@@ -3,6 +3,7 @@
 import ast
 import importlib
 import inspect
+import re
 import subprocess
 import tarfile
 from functools import cache
@@ -11,10 +12,17 @@ from pathlib import Path
 
 import pytest
 
+from releases import FIRST, LATEST
+
 REPOSITORY = Path(__file__).parents[2]
 SOURCE = ("sheepfs", "storaged", "tools")
 FRONT_ENDS = ("sheepctl", "ebs", "console", "sheepfs_csi", "local")
-PACKAGES = ("sheepfs", "storaged", "sheephost", *FRONT_ENDS)
+PACKAGES = ("sheepfs", "storaged", "sheephost", "sheepfs_tools", *FRONT_ENDS)
+DATA_PATH = tuple(
+    f"sheepfs.{folder}."
+    for folder in ("mount", "cluster", "volume", "replication", "net", "kernels")
+)
+WHOLE_MODULE = "*"
 
 
 def released_modules(release):
@@ -24,22 +32,41 @@ def released_modules(release):
         pytest.skip(f"not applicable: this checkout does not have {release}")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         for file in archive:
-            path = file.name.removeprefix("tools/")
+            path = re.sub("^tools/", "sheepfs_tools/" if release == FIRST else "", file.name)
             if path.endswith(".py") and path.partition("/")[0] in PACKAGES:
                 name = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
                 yield name, archive.extractfile(file).read()
 
 
-@cache
-def broken(module, source, *, with_calls):
-    """Return the names of a released module that are gone. None: the module itself is gone.
+def missing_from(release):
+    """Return the (module, name) of all that a release had, and that no longer works.
 
-    With `with_calls`, a name also counts if its released arguments no longer fit.
+    A name with `()` exists, but its released arguments no longer fit.
     """
+    modules = dict(released_modules(release))
+    missing = {
+        (module, name)
+        for module, source in modules.items()
+        for name in _broken_in(module, source, is_latest=release == LATEST)
+    }
+    # A missing package stands for its modules.
+    return {each for each in missing if (each[0].rpartition(".")[0], WHOLE_MODULE) not in missing}
+
+
+def _broken_in(module, source, *, is_latest):
     try:
         current = importlib.import_module(module)
     except ModuleNotFoundError:
-        return None
+        return {WHOLE_MODULE}
+    # The daemon's classes may change their methods and arguments at any time, and those of the
+    # data path keep only the latest release's.
+    inner = ("storaged.",) if is_latest else ("storaged.", *DATA_PATH)
+    is_inner = any(f"{name}.".startswith(inner) for name in (module, current.__name__))
+    return _broken_source(source, current, with_calls=not is_inner)
+
+
+@cache
+def _broken_source(source, current, *, with_calls):
     return set(_broken(ast.parse(source).body, current, with_calls))
 
 
