@@ -1,6 +1,7 @@
 """What pip installs is the whole product, with no checkout beside it."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -109,3 +110,26 @@ def test_the_units_run_the_installed_programs(programs, tmp_path):
     for unit in (REPOSITORY / "systemd").iterdir():
         wanted = unit.read_text().replace("/opt/sheepfs/.venv/bin", str(programs))
         assert (tmp_path / "units" / unit.name).read_text() == wanted
+
+
+def test_an_installation_has_the_stubs_and_the_files_that_set_up_a_host(programs):
+    (site,) = programs.parent.glob("lib/*/site-packages")
+    for root, pattern in (
+        (REPOSITORY, "sheepfs/**/*.pyi"),
+        (REPOSITORY / "tools", "sheephost/**/*.py"),
+        (REPOSITORY / "tools", "sheephost/system/units/*"),
+        (REPOSITORY / "tools", "sheephost/system/etcd-drop-in.conf"),
+    ):
+        wanted = {file.relative_to(root) for file in root.glob(pattern)}
+        assert wanted, pattern
+        assert {file.relative_to(site) for file in site.glob(pattern)} == wanted
+
+
+def test_mypy_accepts_the_examples_of_the_manual(programs, tmp_path):
+    page = (REPOSITORY / "docs/reference/python.md").read_text()
+    for number, example in enumerate(re.findall(r"```python\n(.*?)```", page, re.S)):
+        (tmp_path / f"example_{number}.py").write_text(example)
+    # This shows that mypy knows the types behind a stub, and does not just accept anything.
+    (tmp_path / "typed.py").write_text("from sheepfs.api import vdis\nreveal_type(vdis.get)\n")
+    said = run(programs / "python", "-m", "mypy", "--strict", ".", cwd=tmp_path)
+    assert "sheepfs.admin.base.records.VdiInfo" in said
