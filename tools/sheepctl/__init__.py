@@ -43,6 +43,8 @@ redirect(
         "sheepctl.commands.host_locks:LATE_HOST_S,SOUND_POOL_S": "sheephost.procedures.await_locks",
         "sheepctl.commands.host_locks:LONGEST_S,POLL_S,WHOLE_S": "sheephost.procedures.await_locks",
         "sheepctl.commands.host_locks:SAY_EVERY_S": "sheephost.procedures.await_locks",
+        "sheepctl.commands.host_remove:Remains": "sheephost.procedures.host_remove",
+        "sheepctl.commands.host_reset:ASK_CLUSTER_S": "sheephost.procedures.host_reset",
         "sheepctl.commands.host_reset:STATE": _RELEASED,
         "sheepctl.commands.host_restart:HostRestart": _RELEASED,
         "sheepctl.commands.host_restart:LOCK": _HERE + "restart_lock",

@@ -19,6 +19,7 @@ from sheephost.machine.files import sync
 from sheephost.machine.machine import Machine
 from sheephost.plan.plan import Erasure
 from sheephost.plan.steps import Step
+from sheephost.system import host_etcd
 from sheephost.system.host_plan import EXPORT, FOLLOW
 
 USERS = (
@@ -62,6 +63,15 @@ def end_services(machine: Machine) -> Step:
         "its services stop",
         partial(_end_services, machine),
         lambda: not services(machine, *KEEPERS, FOLLOW),
+    )
+
+
+def end_etcd(machine: Machine) -> Step:
+    """Return the step that ends this host's member of etcd, without telling the other members."""
+    return Step(
+        "etcd on this host ends",
+        partial(host_etcd.end, machine),
+        lambda: not host_etcd.is_ours(machine),
     )
 
 

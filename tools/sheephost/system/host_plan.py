@@ -144,7 +144,7 @@ def own_address(machine: Machine, hosts: Sequence[str]) -> str | None:
     return None
 
 
-def metadata_hosts(machine: Machine, texts: list[str]) -> tuple[list[str], str]:
+def metadata_hosts(machine: Machine, texts: Sequence[str]) -> tuple[list[str], str]:
     """Return the addresses that are to run etcd, and this host's. Raises UsageError."""
     hosts = [check_address(text) for text in texts]
     if len(hosts) not in (1, 3, 5) or len(set(hosts)) < len(hosts):

@@ -1,0 +1,244 @@
+"""`sheepctl leave`: this host leaves its cluster for good.
+
+Always holds:
+- Nothing is changed before it is known that the others can do without this host.
+- Its data is moved before its storage daemon stops. Its certificate is revoked last, so the command
+  can resume after a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from sheepfs.admin.base.session import Session, Where
+from sheepfs.admin.nodes.decommission import objections
+from sheepfs.admin.nodes.drive_states import FAILED, HANGING
+from sheepfs.admin.nodes.host_states import Host, is_at
+from sheepfs.admin.nodes.node_groups import holding
+from sheepfs.admin.nodes.nodes import empty, remove
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.identity.files import KEY
+from sheepfs.metadata.etcd import DeniedError
+from sheepfs.runtime.feedback import note
+from sheephost.devices.node_files import RELEASED
+from sheephost.drives.drive_content import node_on
+from sheephost.drives.host_disks import has_drives
+from sheephost.drives.node_work import forget_nodes
+from sheephost.machine.machine import Machine
+from sheephost.plan.cluster_view import METADATA, ClusterView
+from sheephost.plan.guard import Planner, approve, execute, recording
+from sheephost.plan.operator import Operator
+from sheephost.plan.plan import Erasure, Plan
+from sheephost.plan.proof import Proof
+from sheephost.plan.steps import Step
+from sheephost.system import host_etcd
+from sheephost.system.departure import (
+    end_etcd,
+    end_mounts,
+    end_services,
+    etcd_erasure,
+    forget_cluster,
+    left_data,
+    programs_with_disks,
+)
+from sheephost.system.enrollment import give_up_certificate, host_name, is_init_begun
+from sheephost.system.host_plan import has_node, own_address
+from sheephost.system.known_cluster import removed_nodes, with_current_members
+
+_REVOKE = "this host's certificate is revoked"
+
+
+class Left(NamedTuple):
+    """The plan that was carried out, and the directories that still have this host's old data."""
+
+    plan: Plan
+    old_data: Sequence[Path]
+
+
+async def leave(machine: Machine, operator: Operator, where: Where) -> Left:
+    """Take this host out of its cluster, or finish an earlier attempt. Raises SheepError."""
+    machine.require_root()
+    if not (is_init_begun(machine) or (machine.identity_dir / KEY).exists()):
+        raise UsageError(
+            "`sheepctl join` did not bring this host into a cluster, or it has left. For daemons"
+            " that you set up by hand, see `sheepctl node remove --help`"
+        )
+    # If there is data, the cluster may be in use even though init did not finish.
+    if is_init_begun(machine) and not left_data(machine):
+        note("`sheepctl cluster init` did not finish here: undoing its changes")
+        return await _carry_out(machine, operator, partial(_plan_unused, machine))
+    if await _is_revoked(machine, where):
+        note("this host's certificate is revoked: only local cleanup is left")
+        return await _carry_out(machine, operator, partial(_plan_revoked, machine))
+    where = await with_current_members(machine, where)
+    async with machine.open_session(where) as session, AsyncExitStack() as record:
+
+        async def begin(plan: Plan) -> None:
+            # Without that step, the whole cluster ends, and nobody is left to read a record.
+            if any(step.what == _REVOKE for step in plan.steps):
+                await record.enter_async_context(recording(machine, operator, session, "leave"))
+
+        planner = partial(_plan, machine, session, record, operator.accepts_loss)
+        return await _carry_out(machine, operator, planner, begin)
+
+
+async def _is_revoked(machine: Machine, where: Where) -> bool:
+    """Return whether this host is revoked, by an earlier attempt or from another host."""
+    try:
+        async with machine.open_session(where):
+            return False
+    except DeniedError:
+        return True
+
+
+async def _plan_unused(machine: Machine) -> Plan:
+    """Return the plan for a host that nothing depends on. It involves no other host."""
+    return Plan(
+        [end_mounts(machine), end_services(machine), end_etcd(machine), forget_cluster(machine)],
+        erases=_spare_etcd(machine),
+    )
+
+
+async def _plan_revoked(machine: Machine) -> Plan:
+    """An earlier attempt would have ended nodes and etcd. If they are left, they may be needed."""
+    plan = await _plan_unused(machine)
+    if has_drives(machine):
+        plan = replace(plan, warnings=["Its nodes stop for good, and their data is not moved."])
+    if host_etcd.is_ours(machine):
+        plan = replace(plan, erases=[etcd_erasure(machine)], last_copies=[METADATA])
+    return plan
+
+
+def _spare_etcd(machine: Machine) -> list[Erasure]:
+    """Describe this host's data of etcd, which others have too, or which names no disk."""
+    return [replace(etcd_erasure(machine), is_harmless=True)] if host_etcd.is_ours(machine) else []
+
+
+async def _carry_out(
+    machine: Machine,
+    operator: Operator,
+    planner: Planner,
+    begin: Callable[[Plan], Awaitable[None]] | None = None,
+) -> Left:
+    async def unless_disks_are_open() -> Plan:
+        if programs := programs_with_disks(machine):
+            raise TerminalError(
+                f"this host cannot leave yet: programs have disks open here, {programs}. Move these"
+                " virtual machines to another host, or stop them"
+            )
+        return await planner()
+
+    (plan,) = await approve(operator, unless_disks_are_open)
+    if begin:
+        await begin(plan)
+    await execute(operator, plan)
+    return Left(plan, left_data(machine))
+
+
+async def _plan(
+    machine: Machine, session: Session, record: AsyncExitStack, accept_loss: bool
+) -> Plan:
+    view = await ClusterView.read(session)
+    me = _this_one(machine, view.hosts)
+    if view.hosts == [me] and await view.is_empty():
+        note("the cluster has no other host, and no disk: it ends with this one")
+        plan = await _plan_unused(machine)
+        mounts, services, *rest = plan.steps
+        steps = [mounts, services, *_release(machine, session, me.nodes), *rest]
+        return replace(plan, steps=steps, asks_at_terminal=True)
+    plan = await view.plan_removal(me.nodes, me)
+    reasons = objections(me, view.hosts, view.map, view.statuses, view.members) or plan.refusals
+    if reasons:
+        raise TerminalError(
+            f"this host cannot leave yet: {'; '.join(reasons)}. To end the whole cluster instead,"
+            " and erase its disks, run `sheepctl host reset` on each host"
+        )
+    down = sorted(set(me.nodes).difference(view.up(me.nodes)))
+    given_up = [node for node in down if holding(view.map, node).total]
+    removed = await removed_nodes(session)
+    return replace(
+        plan,
+        steps=list(_in_order(machine, view, me, removed, record, accept_loss)),
+        erases=_spare_etcd(machine),
+        warnings=[f"Node {node} is down, so its copies are given up." for node in given_up],
+        notes=[f"{me.name} will leave the cluster for good."],
+        asks_at_terminal=True,
+    )
+
+
+def _this_one(machine: Machine, hosts: Sequence[Host]) -> Host:
+    """Return which of the cluster's hosts this one is."""
+    here = [host for host in hosts if host.address and own_address(machine, [host.address])]
+    named = [host for host in hosts if host.name == host_name(machine) and not host.address]
+    return next(iter([*here, *named]), Host(host_name(machine), ""))
+
+
+def _in_order(
+    machine: Machine,
+    view: ClusterView,
+    me: Host,
+    removed: Collection[int],
+    record: AsyncExitStack,
+    accept_loss: bool,
+) -> Iterator[Step]:
+    session = view.session
+    yield end_mounts(machine)
+    if me.nodes:
+        yield Step("its data moves to other hosts", partial(empty, session, view.map, me.nodes))
+    if erasable := _erasable(machine, view, me, removed):
+        yield Proof(session, erasable, "leave").step
+    yield end_services(machine)
+    for node in me.nodes:
+        forget = partial(remove, session, node, accept_loss=accept_loss)
+        yield Step(f"node {node} is removed", forget)
+    yield from _release(machine, session)
+    if etcd := host_etcd.member_here(machine, machine.identity_dir):
+        others = [each.hosts[0] for each in view.members if each.answers and not is_at(each, me)]
+        yield Step("etcd goes on without this host", partial(etcd.leave, others))
+    yield Step(_REVOKE, partial(_revoke, machine, session, me, record))
+    yield forget_cluster(machine)
+
+
+async def _revoke(machine: Machine, session: Session, me: Host, record: AsyncExitStack) -> None:
+    """End this host's records of unfinished work first: afterwards it cannot reach etcd."""
+    await forget_nodes(session, me.nodes, machine.name())
+    await record.aclose()
+    await give_up_certificate(session)
+
+
+def _erasable(machine: Machine, view: ClusterView, me: Host, removed: Collection[int]) -> list[int]:
+    """Return the nodes whose working drives `host reset` could erase after `leave`.
+
+    Those that run are included, because one may stop before its data has moved.
+    """
+    failed = {node for node in me.nodes if view.drives[node].state in (FAILED, HANGING)}
+    candidates = {*me.nodes, *removed} - failed
+    nodes = []
+    for place in left_data(machine) if candidates else ():
+        with suppress(UsageError):  # It has failed, or is another cluster's.
+            node = node_on(machine, place, view.session.config.cluster)
+            if node is not None and node in candidates:
+                nodes.append(node)
+    return nodes
+
+
+def _release(machine: Machine, session: Session, unused: Sequence[int] = ()) -> list[Step]:
+    """Return a step that marks the drives of removed and unused nodes, if this host has any.
+
+    `host reset` goes by these marks, because a host that has left cannot ask the cluster.
+    """
+    places = [place for place in left_data(machine) if has_node(place)]
+
+    async def mark() -> None:
+        spare = {*unused, *await removed_nodes(session)}
+        for place in places:
+            with suppress(UsageError, OSError):  # A drive that has failed gets no mark.
+                if node_on(machine, place, session.config.cluster) in spare:
+                    (place / RELEASED).touch()
+
+    return [Step("its drives are marked as no longer needed", mark)] if places else []
