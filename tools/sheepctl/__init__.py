@@ -4,6 +4,8 @@ from sheepfs.aliases import redirect
 
 _RELEASED = "sheepctl.released"
 _HERE = "sheepctl.released:HERE."
+_ENCRYPT = "sheephost.procedures.drive_encrypt"
+_HOST_NODES = "sheephost.drives.host_nodes"
 
 redirect(
     {
@@ -31,8 +33,13 @@ redirect(
         "sheepctl.commands.cluster_upgrade:CONVERSION,Hosts,begin": "sheephost.procedures.upgrade",
         "sheepctl.commands.cluster_upgrade:POLL_S,SILENT_POLLS": "sheephost.procedures.upgrade",
         "sheepctl.commands.cluster_upgrade:finish,behind": "sheephost.procedures.upgrade",
+        "sheepctl.commands.drive_changes:ADMITTED_S,check_storage_host,find_node": _HOST_NODES,
+        "sheepctl.commands.drive_changes:own_place,wait_admitted": _HOST_NODES,
+        "sheepctl.commands.drive_changes:plan_removal": _RELEASED,
+        "sheepctl.commands.drive_encrypt:Conversion,NOTE_EVERY_S,NO_PROGRESS_S": _ENCRYPT,
         "sheepctl.commands.drive_encrypt:LAST_WORD_S": "sheephost.plan.unfinished",
         "sheepctl.commands.drive_encrypt:LOCK": _HERE + "encrypt_lock",
+        "sheepctl.commands.drive_encrypt:POLL_S,STEADY_S,VOTED_OUT_S": _ENCRYPT,
         "sheepctl.commands.drive_encrypt:TURN_S": "sheephost.plan.unfinished:LEASE_S",
         "sheepctl.commands.events:event_names,event_text": "sheepfs.admin.base.events",
         "sheepctl.commands.host:hosts_with,what_needs": "sheepfs.admin.nodes.hosts",
@@ -57,7 +64,7 @@ redirect(
             "sheepfs.admin.nodes.nodes"
         ),
         "sheepctl.commands.node:rows_of,say_without,silent_nodes,wish": "sheepfs.admin.nodes.nodes",
-        "sheepctl.commands.node:without_now": "sheepfs.admin.nodes.nodes",
+        "sheepctl.commands.node:without_now,empty,remove": "sheepfs.admin.nodes.nodes",
         "sheepctl.commands.scrub:USERS_TIMEOUT_S,ask_scrubbers": "sheepfs.admin.repair.scrub",
         "sheepctl.commands.top:Top": "sheepfs.admin.health.history.traffic:TrafficMonitor",
         "sheepctl.disks": "sheepfs.admin.disks.steps",

@@ -13,8 +13,9 @@ from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 
-from sheepctl.terminal import Terminal
+from sheepctl.terminal import Terminal, has_flag
 from sheepfs.admin.base.session import Session, Where
+from sheepfs.core.records import NodeRecord
 from sheepfs.metadata.work_records import WorkRecord
 from sheephost.devices import devices
 from sheephost.drives import host_disks
@@ -25,7 +26,7 @@ from sheephost.plan.guard import UNCHANGED, Planner
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Progress, Stage, Step
 from sheephost.plan.unfinished import Work, record_on
-from sheephost.procedures import restart
+from sheephost.procedures import drive_changes, restart
 from sheephost.restore import restored_host
 from sheephost.system import host_etcd, host_plan
 
@@ -141,6 +142,13 @@ def continue_restore(where: Where) -> Awaitable[None]:
 
 def ask_first(arguments: Namespace, *warnings: str) -> None:
     get_consent(arguments, Plan(warnings=[line for text in warnings for line in text.splitlines()]))
+
+
+def plan_removal(
+    session: Session, arguments: Namespace, old: NodeRecord, successor: Path | None = None
+) -> Awaitable[Plan]:
+    accepts_loss = has_flag(arguments, "accept_loss")
+    return drive_changes.plan_removal(HERE, session, old, successor, accepts_loss=accepts_loss)
 
 
 def add_disk(disk: Path, *, dry_run: bool) -> None:

@@ -6,26 +6,19 @@ from argparse import Namespace
 
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
-from sheepctl.terminal import machine_of
-from sheepfs.core.errors import UsageError
+from sheepctl.terminal import Terminal, machine_of
 from sheepfs.core.quoting import quoted
-from sheephost.devices import drive_keys, encrypted_drives
-from sheephost.system import host_plan
+from sheephost.procedures import drive_open as procedure
 
 
 async def drive_open(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
-    device = arguments.disk
-    if (header := host_plan.header_of(machine, device)) is None:
-        raise UsageError(f"{device} is no encrypted drive. `lsblk --fs` lists those as crypto_LUKS")
+    machine, device, key = machine_of(arguments), arguments.disk, None
     if arguments.key:
-        drive_keys.offer(machine, [read_cluster_key(arguments.key)])
-    mapping, key_file = (
-        encrypted_drives.unlock(machine, device, header),
-        drive_keys.key_file(machine, header.uuid),
-    )
+        # First, or somebody who is not root would only learn that the key's file is unreadable.
+        procedure.checked_header(machine, device)
+        key = read_cluster_key(arguments.key)
+    terminal = Terminal(arguments, is_quiet=True)
+    mapping, key_file = await procedure.open_drive(machine, terminal, device, key)
     return answer(
         arguments,
         {"device": str(mapping), "key_file": str(key_file)},

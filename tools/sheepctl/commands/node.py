@@ -4,31 +4,25 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
-from dataclasses import asdict, replace
-from functools import partial
+from dataclasses import asdict
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
 from sheepctl.terminal import Terminal, has_flag, machine_of
 from sheepctl.watch import watch
 from sheepfs.admin.base.client import open_client
-from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.admin.base.text import moment, time_of_day
 from sheepfs.admin.nodes.classes import AUTO, set_node_class
 from sheepfs.admin.nodes.drive_states import removal_command
 from sheepfs.admin.nodes.nodes import (
     drain,
-    empty,
-    known_nodes,
     list_nodes,
     node_details,
     ok_to_stop,
     quarantined_objects,
-    remove,
     set_weight,
-    settled_shard_problem,
     undrain,
     why_silent,
 )
@@ -40,15 +34,9 @@ from sheepfs.core.records import (
     MAX_WEIGHT,
 )
 from sheepfs.runtime.units import format_duration, parse_count, parse_duration, parse_number
-from sheephost.drives.node_work import forget_nodes, node_subject
-from sheephost.drives.stopped_drive import proof_if_stopped
-from sheephost.machine.machine import Machine
-from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import approve, execute, recording
-from sheephost.plan.plan import Plan
-from sheephost.plan.proof import Proof
-from sheephost.plan.steps import Step
-from sheephost.plan.unfinished import Work, forget, record_on
+from sheephost.drives.node_work import node_subject
+from sheephost.plan.unfinished import forget
+from sheephost.procedures import node_remove as removal
 
 
 def print_nodes(rows: list[dict[str, Any]]) -> None:
@@ -208,66 +196,15 @@ async def node_drain(arguments: Namespace) -> int:
 
 
 async def node_remove(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    async with open_client(arguments) as client:
-        session, is_done = client.session, not has_flag(arguments, "dry_run")
-        if is_done:
-            await _end_finished_removals(machine, session, _ids(arguments.node))
-        nodes, _ = await known_nodes(client, _ids(arguments.node))
-        (plan,) = await approve(
-            Terminal(arguments), partial(_plan_removal, machine, session, arguments)
-        )
-        takes_long = arguments.drain or any(isinstance(step.do, Proof) for step in plan.steps)
-        async with AsyncExitStack() as records:
-            # One for each node, because a later run can name only those that are left.
-            for node in nodes if takes_long else ():
-                words = [node, "--drain"] if arguments.drain else [node]
-                await records.enter_async_context(
-                    recording(
-                        machine,
-                        Terminal(arguments),
-                        session,
-                        "node remove",
-                        words,
-                        node_subject(node),
-                    )
-                )
-            await execute(Terminal(arguments, is_quiet=is_done), plan)
-            if is_done:
-                await forget_nodes(session, nodes)
+    nodes, is_done = await removal.remove_nodes(
+        machine_of(arguments),
+        Terminal(arguments, is_quiet=not has_flag(arguments, "dry_run")),
+        Address(arguments.etcd, arguments.cluster),
+        _ids(arguments.node),
+        drains=arguments.drain,
+        announces=not arguments.json,
+    )
     return answer(arguments, [{"node": node, "removed": is_done} for node in nodes])
-
-
-async def _end_finished_removals(machine: Machine, session: Session, nodes: Sequence[int]) -> None:
-    """End the records of earlier runs that were interrupted after they had removed a node."""
-    members = (await session.cluster_map()).nodes
-    for node in nodes:
-        work = Work(session, record_on(machine.name(), "node remove", subject=node_subject(node)))
-        if node not in members and await work.holder():
-            await work.end()
-
-
-async def _plan_removal(machine: Machine, session: Session, arguments: Namespace) -> Plan:
-    nodes, found = await known_nodes(session, _ids(arguments.node))
-
-    async def give_up(node: int) -> None:
-        await remove(session, node, accept_loss=has_flag(arguments, "accept_loss"))
-        if not arguments.json:
-            print(f"node {node} is removed")
-
-    steps = [Step(f"remove node {node}", partial(give_up, node)) for node in nodes]
-    if arguments.drain:
-        steps.insert(0, Step("move the data to other nodes", partial(empty, session, found, nodes)))
-    view = await ClusterView.of_map(session, found)
-    if proof := await proof_if_stopped(machine, view, nodes, "remove"):
-        steps.insert(0, proof.step)
-    plan = replace(await view.plan_removal(nodes, drains=arguments.drain), steps=steps)
-    if not found.cold or plan.refusals or plan.last_copies or has_flag(arguments, "accept_loss"):
-        return plan
-    # Only the nodes know of missing shards. A drain waits until its shards are handed over.
-    drained = view.up(nodes) if arguments.drain else []
-    problems = [await settled_shard_problem(session, n) for n in nodes if n not in drained]
-    return replace(plan, refusals=list(filter(None, problems)))
 
 
 async def node_weight(arguments: Namespace) -> int:
