@@ -60,6 +60,9 @@ redirect(
         "sheepctl.commands.host_restart:Obstacle": "sheephost.procedures.restart",
         "sheepctl.commands.host_restart:POLL_S,STEADY_S": "sheephost.procedures.restart",
         "sheepctl.commands.host_restart:SHORTEST_TURN_S": "sheephost.procedures.restart",
+        "sheepctl.commands.identity:STOPGAP_DAYS": "sheephost.restore.renewal",
+        "sheepctl.commands.identity:unregistered": "sheephost.system.enrollment",
+        "sheepctl.commands.metadata_members:CHECK_IN_S,POLL_S": "sheephost.procedures.etcd_members",
         "sheepctl.commands.node:LEADER_ACTS_S,POLL_S,check_stop,look_without": (
             "sheepfs.admin.nodes.nodes"
         ),

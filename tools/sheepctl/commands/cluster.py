@@ -117,8 +117,8 @@ async def _require_encryption(machine: Machine, session: Session) -> None:
 async def _limit_etcd(session: Session, statuses: Reports, *, is_forced: bool) -> None:
     """Restrict etcd to known identities. Raises TerminalError: that would lock one out."""
     # Imported late: the cryptography library is slow to load.
-    from sheepctl.commands.identity import unregistered
     from sheepfs.metadata.identities import Identities
+    from sheephost.system.enrollment import unregistered
 
     identities = Identities(session.store, session.keys)
     silent = [node for node, status in sorted(statuses.items()) if not status.answers]

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import trio
 
-from sheepctl.output import answer, say
-from sheepfs.admin.base.session import Session, open_session
+from sheepctl.output import answer
+from sheepfs.admin.base.session import open_session
 from sheepfs.admin.base.settings import ENCRYPTION
-from sheepfs.admin.base.text import printable
 from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.identity.cluster_key import ClusterKey, sealed_by
+from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.identity.files import write
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, note_key
+from sheephost.restore.sealing import install_key
 
 _MOST_BYTES = 1 << 16
 
@@ -30,7 +30,7 @@ async def cluster_key(arguments: Namespace) -> int:
     if arguments.install:
         saved = read_cluster_key(arguments.install)
         async with open_session(arguments) as session:
-            await _install(session, saved)
+            await install_key(session, saved)
         return answer(arguments, {"id": saved.id}, f"this host has the cluster key {saved.id} now")
     async with open_session(arguments) as session:
         key = await session.catalog.secrets.key()
@@ -67,20 +67,6 @@ async def _confirm(arguments: Namespace) -> int:
     line = f"This is the current cluster key, {saved.id}. Keep the copy away from the cluster."
     more = [KEEP_THE_EARLIER_KEY] if saved.generation > 1 else []
     return answer(arguments, {"id": saved.id}, line, *more)
-
-
-async def _install(session: Session, key: ClusterKey) -> None:
-    found, _ = await session.store.list(session.keys.secrets)
-    secrets = session.catalog.secrets
-    if key != secrets.pinned and not any(sealed_by(kv.value) == key.id for kv in found):
-        raise UsageError(
-            f"no secret here is sealed with the key {key.id}: it is another cluster's, or a"
-            " rotation of the authority has replaced it"
-        )
-    plain = set(await secrets.plain_names())
-    await secrets.install(key)
-    for name in sorted(plain - set(await secrets.plain_names())):
-        say(printable(f"sealed {name}: delete it unless you have added it"))
 
 
 def read_cluster_key(path: str) -> ClusterKey:

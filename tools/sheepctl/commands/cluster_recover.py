@@ -6,27 +6,27 @@ from argparse import Namespace
 from dataclasses import asdict
 
 from sheepctl.output import answer, print_table
-from sheepctl.terminal import Terminal
-from sheepfs.admin.base.client import open_client
+from sheepctl.terminal import Terminal, machine_of
+from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.nodes.loss_assessment import Assessment, Survivor, waiting_groups
 from sheepfs.admin.repair.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
 from sheepfs.admin.repair.losses import LEADER_ACTS_S as LEADER_ACTS_S
 from sheepfs.admin.repair.losses import LINKS_S as LINKS_S
-from sheepfs.admin.repair.losses import accept_loss, assess_loss
+from sheepfs.admin.repair.losses import assess_loss
 from sheepfs.admin.repair.losses import token_of as token_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.recovery.hold import unheard
 from sheepfs.runtime.service import go_first_without_memory
 from sheepfs.runtime.units import format_size
-from sheephost.plan.guard import get_consent
-from sheephost.plan.plan import Plan
+from sheephost.procedures import give_up_nodes
 
 
 async def cluster_recover(arguments: Namespace) -> int:
     go_first_without_memory()  # It takes a kilobyte for each object.
-    async with open_client(arguments) as client:
+    machine, where = machine_of(arguments), Address(arguments.etcd, arguments.cluster)
+    async with machine.open_client(where) as client:
         cluster_map, losses = await assess_loss(client)
     if not (waiting_groups(cluster_map) or losses.stripes):
         verdict = "no group waits for nodes that are down: nothing to give up"
@@ -52,11 +52,8 @@ async def cluster_recover(arguments: Namespace) -> int:
             "If they will never come back: sheepctl cluster recover --accept-loss",
         )
         return 1
-    # `accept_loss` itself refuses an assessment that has become outdated.
-    plan = Plan(last_copies=[f"data on nodes {', '.join(map(str, losses.waits_for))}"])
-    get_consent(Terminal(arguments), plan, otherwise="nothing was given up")
-    async with open_client(arguments) as client:
-        await accept_loss(client, cluster_map, losses)
+    operator = Terminal(arguments, is_quiet=True)
+    await give_up_nodes.give_up_nodes(machine, operator, where, cluster_map, losses)
     lost = " ".join(map(str, _down(cluster_map, losses)))
     return answer(
         arguments,

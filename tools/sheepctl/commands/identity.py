@@ -8,32 +8,22 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
-from sheepctl.terminal import machine_of
-from sheepfs.admin.base.session import Session, open_session
-from sheepfs.admin.base.settings import ENCRYPTION, EXPORTS
+from sheepctl.terminal import Terminal, machine_of
+from sheepfs.admin.base.session import Address, open_session
 from sheepfs.admin.base.text import moment
-from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.core.node_status import Statuses, reports_of
+from sheepfs.core.errors import UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
-from sheepfs.identity.authority import DAYS, Authority, new_id
-from sheepfs.identity.credentials import describe, is_early
-from sheepfs.identity.files import CERTIFICATE, KEY, replace
+from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.files import KEY
 from sheepfs.identity.roles import Role
-from sheepfs.identity.verification import verify_for
-from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.net.transport import TCP
-from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
-from sheephost.machine.machine import Machine
-from sheephost.plan.unfinished import recorded
-from sheephost.restore.metadata_copies import copy_to_drives, drives_in_use
-from sheephost.restore.sealing import SAVE_THE_KEY, drop_history, replace_key, seal
-from sheephost.restore.stored_authority import stored_authority
-from sheephost.system.enrollment import is_renewal_due, read_key, refuse_expired, renew
+from sheephost.procedures import rotate
+from sheephost.restore import renewal
+from sheephost.restore.sealing import seal
 
 MOST_DAYS = 3650
-STOPGAP_DAYS = DAYS // 4
-"""So few that the next upkeep renews the certificate again, and the cluster learns of it."""
 _STEPS = {
     Rotation.TRUST: "all must trust the new authority, too",
     Rotation.RENEW: "all must get certificates of the new authority",
@@ -110,20 +100,14 @@ async def identity_renew(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     directory = _directory(arguments)
     if arguments.authority:
-        is_renewed = arguments.force or is_renewal_due(directory) or is_early(directory)
-        if is_renewed:
-            _sign(directory, Authority.load(Path(arguments.authority)), DAYS)
-    elif stored := _stored(machine, arguments, directory):
-        _sign(directory, stored, STOPGAP_DAYS)
-        is_renewed = True
+        authority = Path(arguments.authority)
+        is_renewed = renewal.renew_with_authority(directory, authority, now=arguments.force)
     else:
-        refuse_expired(machine, directory)
-        # The cluster issues the certificate for the id that the caller authenticates with.
-        TCP.use_identity(directory)
-        async with open_session(arguments) as session:
-            is_renewed = await renew(machine, session, directory, now=arguments.force)
-            if is_renewed and session.catalog.secrets.may_hold_key:
-                await session.catalog.secrets.key()  # Pins the key that a rotation has made.
+        where = Address(arguments.etcd, arguments.cluster)
+        etcd_data = Path(arguments.etcd_data or machine.etcd_data)
+        is_renewed = await renewal.renew_in_cluster(
+            machine, where, directory, etcd_data, now=arguments.force
+        )
     until = describe(directory).until
     what = "has a new certificate, valid" if is_renewed else "is not renewed yet: it is valid"
     return answer(
@@ -133,41 +117,11 @@ async def identity_renew(arguments: Namespace) -> int:
     )
 
 
-def _stored(machine: Machine, arguments: Namespace, directory: Path) -> Authority | None:
-    """Return the authority in this host's etcd, if it is to renew an invalid certificate."""
-    me = describe(directory)
-    # The cluster forgets other identities once they have expired.
-    if me.role is not Role.NODE or not (me.is_over or is_early(directory)):
-        return None
-    return stored_authority(Path(arguments.etcd_data or machine.etcd_data), directory)
-
-
-def _sign(directory: Path, authority: Authority, days: int) -> None:
-    """Renew a certificate without asking the cluster."""
-    me, key = describe(directory), read_key(directory).public_key()
-    new = authority.certify(me.id, me.name, key, days, me.addresses)
-    verify_for(directory, new)
-    replace(directory / CERTIFICATE, new)
-
-
 async def identity_rotate(arguments: Namespace) -> int:
     machine = machine_of(arguments)
-    async with open_session(arguments) as session:
-        me = TCP.identity.me if TCP.identity else None
-        rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
-        if arguments.begin:
-            await _refuse_unknown(session)
-            await _begin(machine, session, rotation, arguments.cluster)
-            for line in await drop_history(session):
-                say(line)
-            # The other hosts' followers renew their drives' copies, but write to no target.
-            if (await EXPORTS.get(session)).since and drives_in_use(machine):
-                await copy_to_drives(machine, arguments, to_targets=True)
-            await try_to_seal(machine, session)
-        while await rotation.go_on():
-            pass
-        behind = await rotation.behind()
-        security = await Identities(session.store, session.keys).security()
+    where = Address(arguments.etcd, arguments.cluster)
+    operator = Terminal(arguments, is_quiet=True)
+    security, behind = await rotate.rotate(machine, operator, where, begins=arguments.begin)
     if arguments.json:
         print_json(
             {
@@ -186,52 +140,6 @@ async def identity_rotate(arguments: Namespace) -> int:
         ends = f" This one ends on {moment(TCP.identity.trusts_until)}." if TCP.identity else ""
         print(f"No other authority is about to take over.{ends}")
     return 0
-
-
-async def _begin(
-    machine: Machine, session: Session, rotation: AuthorityRotation, cluster: str
-) -> None:
-    """Replace the key, and begin the rotation. Only from then on does health show a rotation."""
-    secrets = session.catalog.secrets
-    key_id = await secrets.key_id()
-    async with recorded(machine, session, "identity rotate", ["--begin"], "the authority") as work:
-        try:
-            await _replace_key(session)
-        except SheepError:
-            if not work.is_resumed and await secrets.key_id() == key_id:
-                await work.end()  # It was refused, so there is nothing to finish.
-            raise
-        await rotation.begin(cluster)
-
-
-async def _replace_key(session: Session) -> None:
-    """Replace the cluster key before a rotation, or a stolen key would open the new authority."""
-    identities = Identities(session.store, session.keys)
-    await identities.authority()  # Without one, no rotation can follow.
-    if (await identities.security()).rotation:
-        say("a rotation is already running. After a new leak, finish it and begin another")
-    elif await replace_key(session):
-        say(f"The cluster has a new key. {SAVE_THE_KEY}")
-        if (await ENCRYPTION.get(session)).is_used:
-            say(CONFIRM_THE_KEY)
-        say(KEEP_THE_EARLIER_KEY)
-
-
-async def _refuse_unknown(session: Session) -> None:
-    """Raise TerminalError if a client is unregistered: a rotation would not wait for it."""
-    statuses = await session.reports(await session.cluster_map())
-    if unknown := await unregistered(session, statuses):
-        raise TerminalError(
-            f"not begun, as these are not in `sheepctl identity list`: {', '.join(unknown)}."
-            " `sheepctl identity renew --force` there puts them in"
-        )
-
-
-async def unregistered(session: Session, statuses: Statuses) -> list[str]:
-    """Return the ids of identities that are connected but not registered."""
-    known = {who.id for who in await Identities(session.store, session.keys).all()}
-    answers = reports_of(statuses).values()
-    return sorted({id_ for answer in answers for id_ in answer.identities} - known)
 
 
 async def identity_list(arguments: Namespace) -> int:

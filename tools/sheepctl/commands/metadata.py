@@ -12,22 +12,20 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
-from dataclasses import asdict, replace
-from functools import partial
+from dataclasses import asdict
 from pathlib import Path
 
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm, say
 from sheepctl.progress_bar import progress
 from sheepctl.terminal import Terminal, has_flag, machine_of
-from sheepfs.admin.base.client import Client, open_client
-from sheepfs.admin.base.session import Session, open_session, open_store
+from sheepfs.admin.base.session import Address, Session, open_session, open_store
 from sheepfs.admin.base.text import moment, printable
 from sheepfs.admin.health.checks import etcd as etcd_checks
 from sheepfs.admin.nodes import etcd_health
 from sheepfs.admin.repair.export_directory import with_increments
 from sheepfs.admin.repair.metadata_backups import back_up, expect_no_exports
-from sheepfs.admin.repair.restored_metadata import Hold, get_hold, release, resume
+from sheepfs.admin.repair.restored_metadata import get_hold, resume
 from sheepfs.admin.transfer.foreign_files import (
     STREAM,
     check_target,
@@ -36,19 +34,15 @@ from sheepfs.admin.transfer.foreign_files import (
     read_stream,
     write_file,
 )
-from sheepfs.core.errors import ProtocolError, SheepError, TerminalError, UsageError
+from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
 from sheepfs.metadata.transfer import export_metadata
 from sheepfs.recovery import sources
-from sheepfs.recovery.hold import awaits_adoption
 from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
 from sheepfs.runtime.units import format_size
 from sheephost.drives import host_disks
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import execute, get_consent
-from sheephost.plan.plan import Plan
-from sheephost.plan.steps import Step
-from sheephost.restore.adoption_report import at_stake
+from sheephost.procedures import release_hold
 from sheephost.restore.host_sources import HostSources, describe_unheard
 from sheephost.restore.metadata_copies import Copies, back_up_everywhere
 from storaged.offline.offline_directory import OfflineDirectory
@@ -60,10 +54,6 @@ stays until sheepctl metadata release. Before that, run sheepctl metadata adopt:
 newest data of older disks. Ids, tokens and epochs continue beyond all that may have been used."""
 _START_ALL = "systemctl start --no-block $(basename -a /etc/systemd/system/*.wants/sheepfs-*)"
 _HELD = "No space is freed until all nodes are accounted for. Then run: sheepctl metadata status"
-_RELEASING = """\
-A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
-after the restored metadata, and of disks that were moved, copied into or rolled back after it.
-The trash expires again. To keep that data, first give it names: sheepctl metadata adopt"""
 _STILL_FULL = """\
 If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
 
@@ -109,7 +99,7 @@ async def metadata_backup(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     if arguments.off and arguments.directory:
         raise UsageError("--off exports nothing: leave DIR out")
-    async with open_client(arguments) as client:
+    async with machine.open_client(arguments) as client:
         if arguments.off:
             await expect_no_exports(client)
             return answer(arguments, {"off": True}, "No exports are expected until the next one")
@@ -250,52 +240,19 @@ async def metadata_resume(arguments: Namespace) -> int:
 
 
 async def metadata_release(arguments: Namespace) -> int:
-    async with open_client(arguments) as client:
-        hold = await get_hold(client)
-        facts = {"released": hold.is_held, "reasons": hold.reasons}
-        session = client.session
-        newer = await sources.newer_copies(session.store, session.keys, await session.cluster_map())
-        if not (hold.is_held or newer):
-            return answer(
-                arguments, facts, "Unused data is already being freed: nothing to release"
-            )
-        if hold.obstacle:
-            raise TerminalError(f"nothing was released: {hold.obstacle}")
-        if arguments.json and not (arguments.yes or has_flag(arguments, "dry_run")):
-            raise UsageError("nothing was changed: with --json, add --yes")
-        plan = await _plan_release(client, hold) if hold.is_held else Plan()
-        plan = _without_newer(plan, session, newer)
-        get_consent(Terminal(arguments), plan)
-        await execute(Terminal(arguments, is_quiet=True), plan)
+    hold, plan = await release_hold.release_hold(
+        machine_of(arguments),
+        Terminal(arguments, is_quiet=True),
+        Address(arguments.etcd, arguments.cluster),
+        can_consent=arguments.yes or not arguments.json,
+    )
+    facts = {"released": hold.is_held, "reasons": hold.reasons}
+    if plan is None:
+        return answer(arguments, facts, "Unused data is already being freed: nothing to release")
     facts |= plan.content()
     if has_flag(arguments, "dry_run"):
         return answer(arguments, facts | {"released": False}, "Nothing was changed")
     return answer(arguments, facts, "Released: the nodes free unused data again")
-
-
-async def _plan_release(client: Client, hold: Hold) -> Plan:
-    stakes = await at_stake(client) or ["No disk is doubtful, and no map lacks a name."]
-    reasons = [f"held because {reason}" for reason in hold.reasons]
-    is_early = await awaits_adoption(client.session.store, client.session.keys)
-    return Plan(
-        [Step("let the nodes free unused data", partial(release, client, hold))],
-        warnings=[*reasons, *_RELEASING.splitlines(), *stakes],
-        last_copies=["the data that still awaits `sheepctl metadata adopt`"] if is_early else [],
-        remedy="Run `sheepctl metadata adopt` first",
-    )
-
-
-def _without_newer(plan: Plan, session: Session, newer: Sequence[sources.NewerCopyRecord]) -> Plan:
-    """Add the decision to go on without the newer copies that hosts have reported."""
-    if not newer:
-        return plan
-    dismiss = partial(sources.dismiss, session.store, session.keys, newer)
-    unused = [
-        f"The NEWER metadata on {one.host}, of {moment(one.created)}, stays unused."
-        for one in newer
-    ]
-    steps = [*plan.steps, Step("go on without the newer metadata", dismiss)]
-    return replace(plan, steps=steps, warnings=[*plan.warnings, *unused])
 
 
 def _confirm(arguments: Namespace, question: str) -> None:

@@ -1,54 +1,18 @@
-"""`sheepctl metadata rejoin` and `recover`: repairing etcd after members are lost.
-
-Always holds:
-- Neither command deletes a member's data, or touches a member that works.
-- The nodes remember etcd's latest change. If one shows that the data to be kept lacks it, the
-  command needs --accept-loss.
-- Each plan is made from what the host and etcd show, so an interrupted command can be run again.
-"""
+"""`sheepctl metadata rejoin` and `recover`: repairing etcd after members are lost."""
 
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
-from contextlib import suppress
-from functools import partial
-from urllib.parse import urlsplit
 
-import trio
-
-from sheepctl.output import answer, say
+from sheepctl.output import answer
 from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address, Where
-from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
+from sheepfs.admin.base.session import Address
 from sheepfs.core.restore import STATUS
-from sheepfs.core.timeline import MEMBER
-from sheepfs.metadata.etcd_identity import RUNBOOK
-from sheepfs.metadata.etcd_probe import State
-from sheepfs.recovery import hold
-from sheephost.machine.locks import exclusively
-from sheephost.machine.machine import Machine
-from sheephost.plan.guard import UNCHANGED, guarded
 from sheephost.plan.plan import Plan
-from sheephost.plan.steps import Step
-from sheephost.restore import etcd_alone, etcd_database, other_side
-from sheephost.restore.etcd_states import Members, hosts_in, look_at_members
-from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
-from sheephost.restore.host_sources import HostSources, describe_unheard
-from sheephost.system import host_etcd
-from sheephost.system.enrollment import refuse_expired
-from sheephost.system.host_etcd import HostEtcd, check_room, endpoints, place_for_former_data
-from sheephost.system.host_plan import check_address, own_address
+from sheephost.procedures import etcd_members
+from sheephost.restore.etcd_states import hosts_in
 
-CHECK_IN_S = 10.0
-"""Daemons that were waiting for etcd get this long to bring their maps."""
-POLL_S = 0.5
-_NEWEST = "the newest changes to the metadata"
 _NEXT = f"Next, on this host: {STATUS}"
-_WITHOUT_LOG = (
-    "This member has lost its log, so its database becomes a new etcd. Prefer a member that has"
-    " both. The former members will not stop by themselves: keep them off until they rejoin."
-)
 _AFTER_RECOVERY = (
     "Give etcd its other members back:",
     "- on each host that still runs: sheepctl metadata rejoin",
@@ -57,32 +21,17 @@ _AFTER_RECOVERY = (
 
 
 async def metadata_rejoin(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    if host_etcd.member_here(machine, machine.identity_dir) is None and await _has_drives_elsewhere(
-        machine, arguments
-    ):
-        plan = await guarded(
-            Terminal(arguments), partial(other_side.with_drives, machine, Plan(), arguments)
-        )
+    where = Address(arguments.etcd, arguments.cluster)
+    plan, has_member = await etcd_members.rejoin(machine_of(arguments), Terminal(arguments), where)
+    if not has_member:
         return _report(arguments, plan, "This host's nodes have joined.")
-    etcd = _own_member(machine)
-    with exclusively(machine.setup_lock):
-        plan = await guarded(Terminal(arguments), partial(_plan_rejoin, machine, arguments, etcd))
     return _report(arguments, plan, "This host's member of etcd works, and agrees with the others.")
 
 
-async def _has_drives_elsewhere(machine: Machine, where: Where) -> bool:
-    with suppress(UnreachableError):
-        return bool((await other_side.with_drives(machine, Plan(), where)).steps)
-    return False
-
-
 async def metadata_recover(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    etcd = _own_member(machine)
-    with exclusively(machine.setup_lock):
-        plan = await guarded(Terminal(arguments), partial(_plan_recovery, machine, arguments, etcd))
-    advice = _AFTER_RECOVERY if len(hosts_in(arguments)) > 1 else ()
+    machine, where = machine_of(arguments), Address(arguments.etcd, arguments.cluster)
+    plan = await etcd_members.recover(machine, Terminal(arguments), where, arguments.lost)
+    advice = _AFTER_RECOVERY if len(hosts_in(where)) > 1 else ()
     return _report(arguments, plan, "etcd works, with this host as its only member.", *advice)
 
 
@@ -91,172 +40,3 @@ def _report(arguments: Namespace, plan: Plan, *lines: str) -> int:
     if arguments.dry_run:
         return answer(arguments, content)
     return answer(arguments, content, *lines, _NEXT)
-
-
-def _own_member(machine: Machine) -> HostEtcd:
-    """Return this host's member. Raises SheepError: it has none that could run."""
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
-    etcd = host_etcd.member_here(machine, machine.identity_dir)
-    if etcd is None:
-        raise UsageError(
-            "sheepctl has set up no member of etcd on this host. If the host has lost its settings,"
-            " `sheepctl cluster token` on another host prints the command that brings them back"
-        )
-    if not own_address(machine, [etcd.address]):
-        raise UsageError(f"etcd needs the address {etcd.address}, which this host does not have")
-    refuse_expired(machine, machine.identity_dir)
-    return etcd
-
-
-async def _look(
-    machine: Machine, arguments: Namespace, etcd: HostEtcd
-) -> tuple[Members, list[str]]:
-    """Return the state of each member, and the voters' addresses if any member tells them."""
-    hosts = sorted({etcd.address, *hosts_in(arguments)})
-    members = await look_at_members(machine, arguments, hosts, etcd.address)
-    voters = []
-    if asked := members.sources or [host for host in hosts if members.states[host].is_running]:
-        with suppress(TerminalError):
-            urls = [one["peerURLs"][0] for one in etcd.list(asked) if not one.get("isLearner")]
-            voters = [urlsplit(url).hostname or "" for url in urls]
-    # This host's settings learn of a new member only at the daily upkeep.
-    if not set(voters) <= set(hosts):
-        members = await look_at_members(machine, arguments, sorted({*hosts, *voters}), etcd.address)
-    return members, voters
-
-
-def _refuse(reason: str, members: Members) -> None:
-    """If there is a reason, raise TerminalError with it and the state of each member."""
-    if reason:
-        error = TerminalError(f"{UNCHANGED}: {reason}")
-        for line in members.describe():
-            error.add_note(line)
-        raise error
-
-
-async def _plan_rejoin(machine: Machine, arguments: Namespace, etcd: HostEtcd) -> Plan:
-    members, voters = await _look(machine, arguments, etcd)
-    sources = members.sources
-    down = [host for host in members.others if host in voters and host not in sources]
-    if members.works_here:
-        plan = await other_side.with_drives(
-            machine, Plan(notes=members.describe()), _here(arguments, etcd)
-        )
-        if plan.steps:
-            return plan
-        if sources and not down:
-            return Plan(notes=[*members.describe(), "There is nothing to replace on this host."])
-    _refuse(members.why_not_rejoin(voters), members)
-    if etcd.address not in voters and len(voters) >= len(hosts_in(arguments)):
-        _refuse("etcd has all its members: another host has taken this one's place", members)
-    etcd.check_version(sources)
-    check_room(machine)
-    notes, warnings, witnesses = members.describe(), [], Witnesses()
-    others = Address(endpoints(sources, etcd.ports.clients), arguments.cluster)
-    # This also refuses an etcd that does not have the cluster.
-    async with machine.open_session(others) as session:
-        if host_etcd.has_data(machine):
-            place = place_for_former_data(machine)
-            warnings.append(f"This host's member of etcd is replaced. Its data moves to {place}.")
-            witnesses = await ask_witnesses(machine, session)
-    notes += witnesses.describe()
-    blockers = [host for host in down if members.states[host] is not State.DIFFERS]
-    if blockers:
-        notes.append(f"The new member cannot join while etcd on {', '.join(blockers)} is down.")
-    steps = [
-        Step("remove this host's old member", partial(etcd.retire, sources)),
-        Step("start a new member with the others' data", partial(_join, etcd, sources, blockers)),
-        Step("compare it with the others", partial(_compare, machine, arguments, etcd)),
-    ]
-    plan = Plan(
-        steps,
-        warnings=warnings,
-        notes=notes,
-        last_copies=_lost_changes(witnesses),
-        remedy=f"First see which side to keep: {STATUS}",
-    )
-    return await other_side.with_drives(machine, plan, others)
-
-
-def _here(arguments: Namespace, etcd: HostEtcd) -> Address:
-    return Address(endpoints([etcd.address], etcd.ports.clients), arguments.cluster)
-
-
-async def _compare(machine: Machine, arguments: Namespace, etcd: HostEtcd) -> None:
-    members, _ = await _look(machine, arguments, etcd)
-    if not members.works_here:
-        raise TerminalError(f"the new member {members.states[etcd.address].value}: see {RUNBOOK}")
-
-
-def _join(etcd: HostEtcd, sources: Sequence[str], down: Sequence[str]) -> None:
-    # Only now: if two members of five are lost, one must be removed before the other can join.
-    if down:
-        raise TerminalError(
-            f"etcd admits no new member while the one on {', '.join(down)} is down. Start that one,"
-            " run `sheepctl metadata rejoin` there, or give its host up with `sheepctl host"
-            " remove`. Then run this command again"
-        )
-    etcd.join(sources)
-
-
-async def _plan_recovery(machine: Machine, arguments: Namespace, etcd: HostEtcd) -> Plan:
-    lost = [check_address(text) for text in arguments.lost]
-    members, voters = await _look(machine, arguments, etcd)
-    go_on = Step("wait for the nodes", partial(_go_on, machine, _here(arguments, etcd)))
-    if members.works_here and voters == [etcd.address]:
-        async with machine.open_session(_here(arguments, etcd)) as session:
-            found = await session.cluster_map()
-        if found.awaits_saved_maps and found.chain and found.chain[-1].origin.kind == MEMBER:
-            return Plan([go_on])
-        return Plan(notes=["There is nothing left to recover."])
-    cluster = arguments.cluster
-    lacks_log = not host_etcd.has_data(machine) and etcd_database.has_cluster(
-        machine.etcd_data, cluster
-    )
-    _refuse(members.why_not_recover(has_data=host_etcd.has_data(machine) or lacks_log), members)
-    if lost or not arguments.dry_run:
-        _refuse(members.why_unconfirmed(lost), members)
-    member, witnesses = await etcd_alone.examine(machine, machine.identity_dir, cluster)
-    copies = HostSources(machine, member.export.cluster)
-    notes = [*members.describe(), *copies.describe(member)]
-    notes += [f"This member is at revision {member.export.revision}.", *witnesses.describe()]
-    notes += describe_unheard(member.export, witnesses.silent)
-    last_copies, remedy = _lost_changes(witnesses), "Try the member of another host first"
-    if copies.newer_than(member):
-        last_copies, remedy = (
-            [_NEWEST],
-            "This host has a newer copy: use `sheepctl cluster restore`",
-        )
-    if last_copies:
-        notes.append("This member is outdated.")
-    drop_others = partial(etcd_alone.drop_other_members, machine, machine.identity_dir, cluster)
-    steps = [
-        Step(
-            f"stop etcd, and copy its data to {place_for_former_data(machine)}",
-            partial(etcd_alone.keep_copy, machine),
-        ),
-        Step("remove the other members", drop_others),
-        Step("start etcd", etcd.start_alone),
-        go_on,
-    ]
-    warning = "All other members of etcd are removed for good, with any change that only they have."
-    warnings = [warning, _WITHOUT_LOG] if lacks_log else [warning]
-    return Plan(steps, warnings=warnings, notes=notes, last_copies=last_copies, remedy=remedy)
-
-
-async def _go_on(machine: Machine, where: Where) -> None:
-    """Serve without the nodes that stay silent, unless a running one has yet to add its map."""
-    async with machine.open_session(where) as session:
-        with trio.move_on_after(CHECK_IN_S):
-            while (await session.cluster_map()).awaits_saved_maps:  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-            return
-        if (await ask_witnesses(machine, session)).ahead:
-            say("no VM can start until the nodes that know more than this etcd have restarted")
-        else:
-            await hold.stop_waiting(session.store, session.keys)
-
-
-def _lost_changes(witnesses: Witnesses) -> list[str]:
-    return [_NEWEST] if witnesses.ahead else []

@@ -9,13 +9,11 @@ from functools import partial
 
 from sheepctl.output import answer, say
 from sheepctl.terminal import machine_of
-from sheepfs.admin.base.client import open_client
 from sheepfs.admin.base.session import Address
 from sheepfs.admin.health.report.cluster_parts import add_cluster
 from sheepfs.admin.health.report.document import UNSEARCHED, BugReport
 from sheepfs.admin.transfer.files import STREAM, check_target, file_errors, write_file
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.net.transport import TCP
 from sheepfs.runtime.service import find_cluster, find_identity
 from sheepfs.runtime.units import format_size, parse_since
 from sheephost.machine.machine import Machine
@@ -36,7 +34,7 @@ async def report(arguments: Namespace) -> int:
     await add_host(found, since, arguments.lines, arguments.log)
     for title, why in found.missing.items():
         say(f"the report lacks {title}: {why}")
-    if os.geteuid() != 0:
+    if not machine.is_root():
         say("the logs may be incomplete: run this as root")
     if not found.knows_stored_secrets:
         say(UNSEARCHED)
@@ -79,8 +77,8 @@ async def _add_cluster(
     with found.attempt(CLUSTER) as limit:
         where = Address(*find_cluster(arguments.etcd, arguments.cluster))
         if identity := find_identity(arguments.identity):
-            TCP.use_identity(identity)
-        async with open_client(where) as client:
+            machine.use_identity(identity)
+        async with machine.open_client(where) as client:
             limit.deadline = math.inf  # From here on, each part has a limit of its own.
             await add_cluster(found, client, since)
     if where and CLUSTER in found.missing:
@@ -88,6 +86,6 @@ async def _add_cluster(
 
 
 async def _outage(machine: Machine, where: Address) -> str:
-    if TCP.identity is not None and TCP.identity.me.is_over:
+    if machine.identity is not None and machine.identity.me.is_over:
         return "This host's certificate has expired."
     return "\n".join(await explain_outage(machine, where))

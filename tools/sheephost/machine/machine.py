@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from sheepfs.identity.credentials import Identity
 
 Done = subprocess.CompletedProcess[str]
+Process = subprocess.Popen[bytes]
 PROBE_S = 3.0
 _ANY_PORT = 2379
 
@@ -139,7 +140,7 @@ class Machine(Paths):
 
     def launch(
         self, line: Sequence[str], directory: Path, environment: Mapping[str, str], log: IO[bytes]
-    ) -> subprocess.Popen[bytes]:
+    ) -> Process:
         """Start a program that gets no other variables than these and PATH. Raises OSError."""
         variables = {"PATH": os.environ.get("PATH", os.defpath), **environment}
         return subprocess.Popen(line, cwd=directory, env=variables, stdout=log, stderr=log)

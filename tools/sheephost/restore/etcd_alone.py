@@ -16,7 +16,6 @@ Always holds:
 from __future__ import annotations
 
 import shutil
-import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator
@@ -33,7 +32,7 @@ from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.recovery import procedure, sources
 from sheepfs.runtime.syscalls import exchange
 from sheephost.machine.files import sync
-from sheephost.machine.machine import Machine
+from sheephost.machine.machine import Machine, Process
 from sheephost.restore.etcd_database import add_missing_log
 from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
 from sheephost.system import host_etcd
@@ -157,9 +156,7 @@ async def _running(
             process.kill()
 
 
-def _launch(
-    machine: Machine, data: Path, identity: Path, url: str, log: IO[bytes]
-) -> subprocess.Popen[bytes]:
+def _launch(machine: Machine, data: Path, identity: Path, url: str, log: IO[bytes]) -> Process:
     options = {
         "data-dir": data,
         "listen-client-urls": url,
@@ -182,7 +179,7 @@ def _launch(
         raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
 
 
-async def _comes_up(machine: Machine, process: subprocess.Popen[bytes], where: Address) -> bool:
+async def _comes_up(machine: Machine, process: Process, where: Address) -> bool:
     async with machine.open_store(where) as (store, keys):
         with trio.move_on_after(READY_S):
             while process.poll() is None:

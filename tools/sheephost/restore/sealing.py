@@ -11,15 +11,16 @@ from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.base.text import printable
 from sheepfs.admin.health.alerts.status import ServiceRecord, service_key
-from sheepfs.core.errors import TerminalError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import SecurityRecord
-from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.identity.cluster_key import ClusterKey, sealed_by
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.key_holder import ROLES, KeyHolder
 from sheepfs.metadata.older_programs import name_some
 from sheepfs.metadata.secret_records import SealRecord, Secrets
 from sheepfs.metadata.transactions import Draft, patiently
+from sheepfs.runtime.feedback import note
 from sheephost.drives.drive_sealing import note_key
 from sheephost.machine.machine import Machine
 from sheephost.restore.restore_proof import expect_proofs, record
@@ -87,6 +88,21 @@ async def take_key(machine: Machine, token: Token, identity: Path) -> None:
             key = await patiently(Secrets(store, Keys(token.cluster)).key)
     if key is not None:
         holder.pin(token.cluster, key)
+
+
+async def install_key(session: Session, key: ClusterKey) -> None:
+    """Give this host a saved key, and seal what is plain. Raises UsageError: the wrong key."""
+    found, _ = await session.store.list(session.keys.secrets)
+    secrets = session.catalog.secrets
+    if key != secrets.pinned and not any(sealed_by(kv.value) == key.id for kv in found):
+        raise UsageError(
+            f"no secret here is sealed with the key {key.id}: it is another cluster's, or a"
+            " rotation of the authority has replaced it"
+        )
+    plain = set(await secrets.plain_names())
+    await secrets.install(key)
+    for name in sorted(plain - set(await secrets.plain_names())):
+        note(printable(f"sealed {name}: delete it unless you have added it"))
 
 
 async def replace_key(session: Session) -> bool:

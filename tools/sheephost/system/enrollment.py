@@ -14,6 +14,7 @@ from sheepfs.admin.base.session import Session
 from sheepfs.admin.nodes.clock_skew import MOST_SKEW_S, clock_offsets, cluster_offset, describe_skew
 from sheepfs.core.errors import MALFORMED, TerminalError, UsageError
 from sheepfs.core.keys import Keys
+from sheepfs.core.node_status import Statuses, reports_of
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity import files
@@ -218,6 +219,13 @@ async def certificates_of(machine: Machine, session: Session, host: str) -> list
     known = await Identities(session.store, session.keys).all()
     hosts = (who for who in known if who.role in roles and who.name != TOKEN and who.id != own)
     return [who for who in hosts if who.name == host[:64]]
+
+
+async def unregistered(session: Session, statuses: Statuses) -> list[str]:
+    """Return the ids of identities that are connected but not registered."""
+    known = {who.id for who in await Identities(session.store, session.keys).all()}
+    answers = reports_of(statuses).values()
+    return sorted({id_ for answer in answers for id_ in answer.identities} - known)
 
 
 async def revoke_host(machine: Machine, session: Session, host: str) -> None:
