@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.machine import FakeMachine
 from sheepctl.commands import metadata
 from sheepfs.admin.base.client import Client
 from sheepfs.admin.health.health import check_consistency
@@ -30,6 +31,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.recovery.hold import awaits_adoption, release, require_adoption
+from sheepfs.runtime.feedback import SHOW_NOTE
 from sheephost.restore import adoption_report, restored_host
 from sim.packed_cluster import DISK, noise, told
 from sim.test_restored_metadata import etcd, exported, files, mounted, restore
@@ -64,10 +66,15 @@ def first_snapshot_fails():
     return mock.patch.object(_Adopter, "_add_snapshot", fail)
 
 
+def typed_on_a_host(client, **options):
+    """Return the arguments of a command with --json, on a host that has this client."""
+    machine = FakeMachine("/nonexistent")
+    machine.open_client = lambda _: nullcontext(client)
+    return Namespace(machine=machine, etcd="", cluster="", json=True, **options)
+
+
 async def release_with_yes(cold, **flags):
-    opened = nullcontext(Client.over(cold.mount))
-    with mock.patch.object(metadata, "open_client", return_value=opened):
-        await metadata.metadata_release(Namespace(json=True, yes=True, **flags))
+    await metadata.metadata_release(typed_on_a_host(Client.over(cold.mount), yes=True, **flags))
 
 
 async def assert_all_stays(world, cold):
@@ -254,13 +261,13 @@ async def test_a_plain_import_awaits_no_adoption_of_an_earlier_restore(world, co
         assert not world.map().restore
 
 
-async def test_a_failed_adoption_says_what_it_has_found(monkeypatch, capsys):
-    async def fail(_, so_far, **__):
-        so_far.disks.append(FoundDisk("found-1.raw", 1, [DISK]))
+async def test_a_failed_adoption_says_what_it_has_found(monkeypatch, autojump_clock):
+    async def fail(adopter, *_, **__):
+        adopter.done.disks[:] = [FoundDisk("found-1.raw", 1, [DISK])]
         raise UnreachableError("no answer")
 
-    monkeypatch.setattr(restored_host, "adopt", fail)
-    monkeypatch.setattr(restored_host, "SERVING_S", -1)
+    monkeypatch.setattr(_Adopter, "run", fail)
+    SHOW_NOTE.set((notes := []).append)
     with pytest.raises(TerminalError):
-        await restored_host.adopt_when_served(None)
-    assert "found-1.raw: a later disk" in capsys.readouterr().err
+        await restored_host.adopt_when_served(mock.Mock())
+    assert "found-1.raw: a later disk" in "".join(notes)

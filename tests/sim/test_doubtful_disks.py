@@ -1,8 +1,7 @@
 """After a restore, a disk that may show former contents is marked until someone decides."""
 
 import random
-from argparse import Namespace
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from unittest import mock
@@ -38,7 +37,7 @@ from sheepfs.recovery.hold import release_if_settled, require_adoption, stop_wai
 from sheepfs.runtime.callbacks import completion, read_bytes
 from sheephost.restore.adoption_report import describe_adoption
 from sim.packed_cluster import DISK, noise, told, with_packs
-from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of
+from sim.test_adoption import add_unchanging_object, assert_all_stays, id_of, typed_on_a_host
 from sim.test_restored_metadata import etcd, exported, mounted, restore
 from sim.world import CLUSTER
 from unit.sheepfs.admin.backup.schedules import scheduling
@@ -141,8 +140,7 @@ async def test_a_mark_outlives_an_interruption_a_rename_and_the_trash(world, col
         assert "disk-doubtful vm.raw" in [each.name for each in (await get_health(client)).findings]
         (line,) = [each for each in describe_adoption(await adopt(client)) if "--swap" in each]
         swap = line.split()[-2:]
-        with mock.patch.object(metadata_restore, "open_client", return_value=nullcontext(client)):
-            await metadata_restore.metadata_adopt(Namespace(json=True, swap=swap, dry_run=False))
+        await metadata_restore.metadata_adopt(typed_on_a_host(client, swap=swap, dry_run=False))
         with pytest.raises(UsageError, match="newest backup"):
             await sending.back_up(client, None, swap[1])
         assert not (await adopt(client)).doubtful

@@ -11,9 +11,10 @@ from typing import Any
 from sheepctl.commands.backup_target import s3_access
 from sheepctl.commands.cluster_key import read_cluster_key
 from sheepctl.output import answer
+from sheepctl.terminal import machine_of
 from sheepfs.admin.backup.targets import metadata_copies, targets
 from sheepfs.admin.backup.targets.store import in_thread
-from sheepfs.admin.base.client import Client, open_client
+from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.names import find_vdi
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.repair.adoption import Adoption, swap_contents
@@ -57,7 +58,7 @@ async def metadata_adopt(arguments: Namespace) -> int:
     keep = getattr(arguments, "keep", None)
     if keep and (arguments.swap or arguments.dry_run):
         raise UsageError("--keep works neither with --swap nor with --dry-run")
-    async with open_client(arguments) as client:
+    async with machine_of(arguments).open_client(arguments) as client:
         if arguments.swap:
             disk, found = arguments.swap
             former = await swap_contents(client, disk, found)

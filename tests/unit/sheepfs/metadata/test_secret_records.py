@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from fakes.memory_etcd import FakeServer
-from sheepctl.commands import cluster_key
 from sheepfs.admin.health.alerts.status import ServiceRecord, service_key
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import SecurityRecord
@@ -165,14 +164,14 @@ async def test_secrets_that_are_plain_again_are_sealed_only_on_request(site):
     site.write(dict.fromkeys(site.stored()) | plain)
     with pytest.raises(NoKeyError, match="no longer sealed"):
         await site.seal("host2")
-    await cluster_key._install(site.session("host1"), site.secrets("host1").pinned)
+    await sealing.install_key(site.session("host1"), site.secrets("host1").pinned)
     assert await site.secrets("host2").read(PATH) == SECRET
 
 
 async def test_the_saved_key_mends_a_damaged_record(site):
     await site.seal()
     site.write({KEYS.seal: b"?"})
-    await cluster_key._install(site.session("host1"), site.secrets("host1").pinned)
+    await sealing.install_key(site.session("host1"), site.secrets("host1").pinned)
     assert await site.secrets("host2").read(PATH) == SECRET
 
 
@@ -234,7 +233,7 @@ async def test_the_sealed_authority_is_found_in_the_file_of_etcd(site, tmp_path)
     assert stored_authority(tmp_path, tmp_path / "host1").id == site.authority.id
 
 
-async def test_only_an_endorsed_authority_is_trusted(site, tmp_path):
+async def test_only_an_endorsed_authority_is_trusted(machine, site, tmp_path):
     session, host = site.session("host1"), tmp_path / "host1"
     rotation = AuthorityRotation(session.store, KEYS, None)
     await rotation.begin("test")
@@ -244,7 +243,7 @@ async def test_only_an_endorsed_authority_is_trusted(site, tmp_path):
     for security in (replace(begun, authorities=added), replace(begun, endorsement="")):
         site.write({SECURITY: security.encode()})
         with pytest.raises(TerminalError, match="endorsed"):
-            await enrollment.renew(session, host)
+            await enrollment.renew(machine, session, host)
         assert (host / AUTHORITY).read_text() == site.authority.certificate
     await rotation.endorse()  # As for a rotation that an earlier release has begun.
     assert checked_authorities(await session.setting("security", SecurityRecord()), host) == both

@@ -21,7 +21,6 @@ from harness.paths import REPOSITORY
 from sheepfs import __version__
 from sheepfs.admin.backup.targets.sealing import Key
 from sheepfs.admin.backup.targets.targets import TargetRecord
-from sheepfs.admin.base import session
 from sheepfs.admin.health.alerts.cache import Cached
 from sheepfs.admin.health.alerts.receivers import ReceiverRecord
 from sheepfs.admin.health.history.history_reader import HistoryReader
@@ -184,11 +183,11 @@ def test_a_report_has_the_history_since_its_start(sheepctl, monkeypatch):
         ("SHEEPFS_IDENTITY=/nowhere", "/nowhere"),
     ],
 )
-def test_a_report_needs_no_cluster(sheepctl, monkeypatch, setting, reason):
-    def unreachable(_):
+def test_a_report_needs_no_cluster(sheepctl, machine, setting, reason):
+    def unreachable(*_):
         raise UnreachableError("etcd does not answer")
 
-    monkeypatch.setattr(session, "Etcd", unreachable)
+    machine.open_etcd = unreachable
     Path("sheepfs").write_text(SETTINGS + setting)
     text, missing = checked_report(sheepctl)
     assert UNSEARCHED in text

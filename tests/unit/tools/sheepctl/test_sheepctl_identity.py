@@ -6,36 +6,37 @@ import json
 import os
 import shlex
 import shutil
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
 from fakes.memory_etcd import FakeEtcd
-from fakes.snapshot_taker import KEYS
+from fakes.sheepctl_bench import CLUSTER
+from fakes.snapshot_taker import KEYS, put
 from sheepctl.__main__ import main
-from sheepctl.commands import join
-from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.session import Address, Session
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import ClusterConfig
+from sheepfs.core.wire import Op
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import TOKEN, Identity, describe
 from sheepfs.identity.private_key import load_public
 from sheepfs.identity.roles import Role
-from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.identities import Identities
-from sheepfs.net.transport import TCP
+from sheephost.procedures import join
 from sheephost.system import enrollment
 from sheephost.system.token import Token
 
 
-def run(line: str) -> int:
-    return main(["identity", *shlex.split(line)])
+@pytest.fixture
+def run(machine):
+    return lambda line: main(["identity", *shlex.split(line)], machine)
 
 
-def test_a_host_gets_a_certificate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_host_gets_a_certificate(run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     authority, host = tmp_path / "authority", tmp_path / "host1"
     assert run(f"authority {authority}") == 0
     assert run(f"issue node host1 --authority {authority} --to {host} --address 10.0.0.1") == 0
@@ -54,7 +55,7 @@ def test_a_host_gets_a_certificate(tmp_path: Path, capsys: pytest.CaptureFixture
 
 
 def test_a_certificate_is_renewed_when_a_third_is_left(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
+    run, tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:
     authority, host = tmp_path / "authority", tmp_path / "host1"
     assert run(f"authority {authority}") == 0
@@ -89,7 +90,7 @@ def test_a_certificate_is_renewed_when_a_third_is_left(
     ],
 )
 def test_what_cannot_be_is_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, reason: str
+    run, tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, reason: str
 ) -> None:
     authority = tmp_path / "authority"
     assert run(f"authority {authority}") == 0
@@ -99,37 +100,36 @@ def test_what_cannot_be_is_refused(
 
 
 @pytest.fixture
-def session(fake_etcd: FakeEtcd) -> Session:
-    return Session(cast(Any, fake_etcd), KEYS, Catalog(fake_etcd, KEYS), ClusterConfig("ab" * 16))
+async def session(machine, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Session]:
+    """A cluster with an authority. Its only node certifies whoever the machine connects as."""
+
+    async def ask(_session, nodes, op, wanted=None):
+        if op is not Op.CERTIFY:
+            return {node.id: "no answer" for node in nodes}
+        me, key = machine.identity.me, load_public(wanted["key"])
+        new = await identities.certify(key, me.id, wanted["name"] or me.name, wanted["addresses"])
+        return {1: {"certificate": new.decode()}}
+
+    monkeypatch.setattr(Session, "ask", ask)
+    node = Node(1, NodeState.ACTIVE, "10.0.0.2:7000", 1, "host2", 1.0)
+    await put(FakeEtcd(machine.server), KEYS.map, ClusterMap(1, CLUSTER, {1: node}).encoded)
+    await put(FakeEtcd(machine.server), KEYS.config, ClusterConfig(CLUSTER).encode())
+    async with machine.open_session(Address("", "test")) as session:
+        identities = Identities(session.store, KEYS)
+        await identities.adopt(Authority.create("test"))
+        yield session
 
 
 async def test_a_host_that_takes_over_metadata_stays_who_it_is(
-    session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    machine, session: Session, tmp_path: Path
 ) -> None:
     """With another id, `sheepctl identity list` would have it twice."""
-    identities = Identities(session.store, KEYS)
-    await identities.adopt(Authority.create("test"))
-    host, token = tmp_path / "host1", tmp_path / "token"
+    host, token = machine.identity_dir, tmp_path / "token"
     for directory, name in ((host, "host1"), (token, TOKEN)):
-        await identities.issue(directory, new_id(Role.NODE), name)
-
-    @asynccontextmanager
-    async def open_session(_: object) -> AsyncIterator[Session]:
-        yield session
-
-    async def certify(_: Session, key: str, name: str = "", known_at: Sequence[str] = ()) -> bytes:
-        assert TCP.identity is not None
-        me = TCP.identity.me
-        return await identities.certify(load_public(key), me.id, name or me.name, known_at)
-
-    monkeypatch.setattr(join, "IDENTITY", host)
-    monkeypatch.setattr("sheephost.system.host_plan.IDENTITY", host)
-    monkeypatch.setattr(join, "open_session", open_session)
-    monkeypatch.setattr(join, "ask_for_certificate", certify)
-    monkeypatch.setattr(TCP, "identity", None)
+        await Identities(session.store, KEYS).issue(directory, new_id(Role.NODE), name)
     before = describe(host)
     put_in_place = await join._certificate(
-        Token("test", "", {}), describe(token), address="10.0.0.1"
+        machine, Token("test", "", {}), describe(token), address="10.0.0.1"
     )
     assert put_in_place is not None
     put_in_place()
@@ -138,25 +138,20 @@ async def test_a_host_that_takes_over_metadata_stays_who_it_is(
 
 
 async def test_nobody_gets_the_certificate_of_another(
-    session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    machine, session: Session, tmp_path: Path
 ) -> None:
     """A storage host that renews a monitor's would make it a storage host."""
-    authority = Authority.create("test")
     for role, name in ((Role.MONITOR, "prometheus"), (Role.NODE, "host1")):
-        authority.issue(new_id(role), name, tmp_path / name)
+        await Identities(session.store, KEYS).issue(tmp_path / name, new_id(role), name)
     before = describe(tmp_path / "prometheus")
-
-    async def give(*_: object, **__: object) -> bytes:
-        return (tmp_path / "host1" / "identity.crt").read_bytes()
-
-    monkeypatch.setattr(enrollment, "ask_for_certificate", give)
+    machine.use_identity(tmp_path / "host1")
     with pytest.raises(TerminalError, match="was given a certificate of host1"):
-        await enrollment.renew(session, tmp_path / "prometheus", now=True)
+        await enrollment.renew(machine, session, tmp_path / "prometheus", now=True)
     assert describe(tmp_path / "prometheus") == before
 
 
 def test_an_expired_certificate_is_renewed_from_the_files_of_etcd(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ours, foreign, host = Authority.create("a"), Authority.create("b"), tmp_path / "host1"
     ours.issue(new_id(Role.NODE), "host1", host, days=0, addresses=["10.0.0.1"])

@@ -35,7 +35,8 @@ CONFIG = ClusterConfig("c" * 32, 8, 0.0)
 class Host:
     """A host with two drives, and its etcd."""
 
-    def __init__(self, places):
+    def __init__(self, machine, places):
+        self.machine = machine
         self.drives = places
         self.copies = places[0] / "metadata"
         self.server = FakeServer()
@@ -53,10 +54,10 @@ class Host:
         await self.client().catalog.vdis.create(name, 1 << 20, 1)
 
     async def export(self):
-        await metadata_copies.back_up_everywhere(self.client(), "", to_targets=False)
+        await metadata_copies.back_up_everywhere(self.machine, self.client(), "", to_targets=False)
 
     async def restart(self):
-        self.follower = Follower(self.client(), "", {})
+        self.follower = Follower(self.machine, self.client(), "", {})
         await self.follower.begin()
         assert await self.copy()
 
@@ -86,10 +87,10 @@ def names(export):
 
 
 @pytest.fixture
-async def host(drives, tmp_path, monkeypatch):  # noqa: F811
+async def host(machine, drives):  # noqa: F811
     """The disk `a` is in the export, and `b` in an increment."""
-    monkeypatch.setattr(metadata_copies, "FOLLOWING", tmp_path / "following")
-    host = Host(drives)
+    machine.following.parent.mkdir(parents=True)
+    host = Host(machine, drives)
     await host.change(Put(KEYS.config, CONFIG.encode()))
     await host.create("a")
     await host.restart()
@@ -162,11 +163,11 @@ async def test_an_export_that_the_increments_have_overtaken_is_continued(host):
     slow = await metadata_backups.full_export(host.client(), {})
     await host.create("c")
     await host.copy()
-    await metadata_copies._spread(host.client(), slow, False)
+    await metadata_copies._spread(host.machine, host.client(), slow, False)
     await host.copy()
     await host.check_copies()
     await host.export()
-    await metadata_copies._spread(host.client(), slow, False)
+    await metadata_copies._spread(host.machine, host.client(), slow, False)
     assert (len(generations(host.copies)), host.pinned()) == (3, [])
 
 
@@ -188,7 +189,9 @@ async def test_the_service_outlasts_a_recovery_that_is_abandoned(
     without_threads, host, autojump_clock
 ):
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(metadata_follower.follow, lambda: nullcontext(host.client()), "")
+        nursery.start_soon(
+            metadata_follower.follow, host.machine, lambda: nullcontext(host.client()), ""
+        )
         await trio.sleep(60)
         saved = host.server.save()
         await host.change(Put(KEYS.fencing, FencingRecord(1 << 40).encode()))
@@ -249,10 +252,11 @@ async def test_health_warns_while_all_drives_are_full(host, monkeypatch, mock_cl
     assert not await host.is_warned()
 
 
-async def test_the_hourly_export_reports_a_missing_follower(host, monkeypatch):
+async def test_the_hourly_export_reports_a_missing_follower(
+    without_threads, host, monkeypatch, autojump_clock
+):
     monkeypatch.setenv("SHEEPFS_UNIT", "sheepfs-export.service")
-    monkeypatch.setattr(metadata_copies, "FOLLOWS_WITHIN_S", -1)
-    with metadata_copies.following():
+    with metadata_copies.following(host.machine):
         await host.export()
     assert not await host.is_warned()
     await host.export()

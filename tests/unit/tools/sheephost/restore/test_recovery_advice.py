@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
-from sheepctl.commands.metadata_status import _strangers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
@@ -16,6 +15,7 @@ from sheepfs.metadata.etcd_probe import State
 from sheepfs.recovery.sources import NewerCopyRecord
 from sheephost.restore.etcd_states import Members
 from sheephost.restore.recovery_advice import Outage, Situation, with_etcd, without_etcd
+from sheephost.restore.status import _strangers
 
 ALL, ALONE = "WORKS WORKS WORKS", "WORKS STOPPED STOPPED"
 NEWER = [NewerCopyRecord("h2", "new", "ab12cd34", 9, 0.0)]

@@ -9,7 +9,7 @@ from fakes.health_facts import facts
 from sheepfs.admin.backup.targets import targets
 from sheepfs.admin.health import health
 from sheepfs.admin.health.checks.encryption import check_restoring_keys
-from sheepfs.admin.repair import export_directory, metadata_backups
+from sheepfs.admin.repair import export_directory
 from sheepfs.core.kv import Put
 from sheepfs.core.records import NodeRecord, Rotation, SecurityRecord
 from sheepfs.identity.authority import Authority, new_id
@@ -28,8 +28,8 @@ NEW = ClusterKey(bytes(32), 2)
 class SealedHost(Host):
     """Its drives have the nodes 1 and 2."""
 
-    def __init__(self, places, identity):
-        super().__init__(places)
+    def __init__(self, machine, places, identity):
+        super().__init__(machine, places)
         self.identity = identity
 
     def client(self):
@@ -48,17 +48,19 @@ class SealedHost(Host):
         return {each.subject: each.text for each in check_restoring_keys(known)}
 
     def restored(self, drive, key):
-        shutil.rmtree(metadata_backups.DIRECTORY, ignore_errors=True)
-        found = restore_source.HostSources(CONFIG.cluster, [drive])
-        return restore_source.with_secrets(restore_source.choose(found, None, key), key)
+        shutil.rmtree(self.machine.exports_dir, ignore_errors=True)
+        found = restore_source.HostSources(self.machine, CONFIG.cluster, [drive])
+        return restore_source.with_secrets(
+            self.machine, restore_source.choose(found, None, key), key
+        )
 
 
 @pytest.fixture
-async def host(drives, tmp_path):  # noqa: F811
+async def host(machine, drives, tmp_path):  # noqa: F811
     for node, drive in enumerate(drives, 1):
         block = superblock.Superblock(CONFIG.cluster, "u", node=node)
         (drive / superblock.NAME).write_bytes(superblock._encode(block))
-    host, authority = SealedHost(drives, tmp_path / "identity"), Authority.create("test")
+    host, authority = SealedHost(machine, drives, tmp_path / "identity"), Authority.create("test")
     authority.issue(new_id(Role.NODE), "host1", host.identity)
     await host.change(Put(KEYS.config, CONFIG.encode()))
     secrets = {"authority": json.dumps(authority.pack()).encode()}
@@ -83,7 +85,7 @@ async def test_the_follower_lets_the_new_key_restore_at_each_step(host):
         await rotation.go_on()
     assert export_directory.generations(host.copies) == exports
     (pinned,) = host.copies.glob("*.pinned.*")
-    assert restore_source.with_secrets(export_directory.read(pinned), KEY)
+    assert restore_source.with_secrets(host.machine, export_directory.read(pinned), KEY)
 
 
 async def test_a_drive_without_room_for_an_export_is_named_and_gets_increments(host, monkeypatch):
@@ -101,7 +103,7 @@ async def test_a_drive_without_room_for_an_export_is_named_and_gets_increments(h
 
 async def test_health_waits_for_an_older_host_and_for_each_target(host, tmp_path):
     async def back_up():
-        await metadata_copies.back_up_everywhere(host.client(), "")
+        await metadata_copies.back_up_everywhere(host.machine, host.client(), "")
 
     await targets.add(host.client(), "nas", str(tmp_path / "nas"), str(tmp_path / "nas.key"))
     await back_up()
@@ -121,23 +123,23 @@ async def test_health_waits_for_an_older_host_and_for_each_target(host, tmp_path
 async def test_health_waits_for_a_target_that_never_had_a_proof(host, tmp_path):
     await targets.add(host.client(), "nas", str(tmp_path / "nas"), str(tmp_path / "nas.key"))
     (tmp_path / "nas").rename(tmp_path / "away")
-    await metadata_copies.back_up_everywhere(host.client(), "", to_targets=False)
+    await metadata_copies.back_up_everywhere(host.machine, host.client(), "", to_targets=False)
     await host.rotate()
     assert "target nas" in (await host.warnings())["targets"]
     (tmp_path / "away").rename(tmp_path / "nas")
-    await metadata_copies.back_up_everywhere(host.client(), "")
+    await metadata_copies.back_up_everywhere(host.machine, host.client(), "")
     assert not await host.warnings()
 
 
 async def test_a_surprise_on_one_drive_stops_no_other(host, monkeypatch):
-    def on_drive(place, cluster):
-        assert place != host.drives[0], "a surprise"
-        return real(place, cluster)
+    def read(disk, read=superblock.read):
+        found = read(disk)
+        assert found.node != 1, "a surprise"
+        return found
 
-    real = metadata_copies.on_drive
-    monkeypatch.setattr(metadata_copies, "on_drive", on_drive)
+    monkeypatch.setattr(superblock, "read", read)
     await host.rotate()
     assert await host.copy()
     assert host.restored(host.drives[1], NEW)
-    _, copied = await metadata_copies.back_up_everywhere(host.client(), "")
+    _, copied = await metadata_copies.back_up_everywhere(host.machine, host.client(), "")
     assert (copied.copies, [*copied.failed]) == ([str(host.drives[1])], [str(host.drives[0])])
