@@ -7,7 +7,8 @@ Each package passes one table to `redirect`. A row maps an old path to the new o
     "sheepctl.progress_bar:steps": "sheepfs.runtime.feedback"   some of a module's names
     "console.jobs:Works": "console.jobs:Jobs"               a name that changed
 
-A row for a module overrides the row for its folder. Rows for names add to either.
+A row for a module overrides the row for its folder. Rows for names add to either,
+and may also be for the names of the package itself.
 Nothing is imported until a program asks for an old path.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
@@ -30,7 +32,7 @@ def redirect(moved: Mapping[str, str], adapters: Mapping[str, str] = {}) -> None
         adapters: for a package whose functions take other arguments than at their old paths:
             package -> the `module:function` that makes the released form of each of its names.
     """
-    sys.meta_path.insert(0, Finder(moved, adapters))
+    Finder(moved, adapters).install()
 
 
 class Finder:
@@ -47,6 +49,15 @@ class Finder:
             else:
                 self._modules[module] = new
         self._packages = {old.rpartition(".")[0] for old in (*self._modules, *self._names)}
+
+    def install(self) -> None:
+        """Serve the table from now on."""
+        # The package that calls is loaded already, so the import system will not ask for it.
+        loaded = {module for module in self._names if module in sys.modules}
+        for module in loaded:
+            _add_names(sys.modules[module], partial(self._look_up, module, None))
+        if self._modules or self._names.keys() - loaded:
+            sys.meta_path.insert(0, self)
 
     def find_spec(
         self, module: str, path: Sequence[str] | None, _target: ModuleType | None = None, /
@@ -97,6 +108,19 @@ def _find(place: str, name: str = "") -> Any:
     return attrgetter(attribute or name)(import_module(module))
 
 
+def _add_names(module: ModuleType, look_up: Callable[[str], Any]) -> None:
+    """Give a module a `__getattr__`, and keep the one that it may have from another old path."""
+    earlier = vars(module).get("__getattr__")
+
+    def either(name: str) -> Any:
+        if earlier:
+            with suppress(AttributeError):
+                return earlier(name)
+        return look_up(name)
+
+    vars(module)["__getattr__"] = either
+
+
 class _SameModule:
     """Loads an old path as the new module itself, so that patches and pickles agree."""
 
@@ -110,7 +134,7 @@ class _SameModule:
     def exec_module(self, module: ModuleType) -> None:
         new = sys.modules[module.__name__] = import_module(self._new)
         if self._look_up:
-            vars(new)["__getattr__"] = self._look_up
+            _add_names(new, self._look_up)
 
 
 class _WithMovedNames:

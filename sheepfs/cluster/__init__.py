@@ -5,4 +5,12 @@ These are the mechanisms that mounts and `sheepfs.admin` share. A mount's metric
 
 from sheepfs.aliases import redirect
 
-redirect({"sheepfs.cluster.space_used:PAGES_AT_ONCE": "sheepfs.core.stored_map"})
+redirect(
+    {
+        "sheepfs.cluster:CAPACITY_TIMEOUT_S": "sheepfs.cluster.space_used",
+        "sheepfs.cluster:Cluster": "sheepfs.cluster.cluster",
+        "sheepfs.cluster:STALL_REPORT_S": "sheepfs.cluster.open_volumes",
+        "sheepfs.cluster:START_TIMEOUT_S": "sheepfs.cluster.connecting",
+        "sheepfs.cluster.space_used:PAGES_AT_ONCE": "sheepfs.core.stored_map",
+    }
+)

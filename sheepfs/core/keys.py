@@ -213,6 +213,10 @@ class Keys:
         """Prefix of the leased keys of requests to a VDI's holder."""
         return f"{self.requests}{vdi}/"
 
+    def request(self, vdi: int, number: str) -> str:
+        """Leased key of one request to a VDI's holder."""
+        return self.requests_of(vdi) + number
+
     def instance(self, ident: str) -> str:
         """Key of a virtual machine; leased while it runs."""
         return self.instances + ident

@@ -147,6 +147,18 @@ class VdiNames:
 
         return await self._records.commit(decide)
 
+    async def rename_retired(self, name: str, new: str) -> None:
+        """Like `move_aside`, but the caller chooses the new name. Raises: see `take`."""
+        check_vdi_name(new)
+
+        async def decide(draft: Draft) -> None:
+            retired = await draft.get(self._keys.retired_name(name), RetiredRecord)
+            if retired is not None:
+                await self.take(new, draft)
+                await self._move_retired(name, new, retired, draft)
+
+        await self._records.commit(decide)
+
     async def _move_retired(self, old: str, new: str, retired: RetiredRecord, draft: Draft) -> None:
         keys = self._keys
         named = await draft.get(keys.vdi_name(retired.vdi), NameRecord)

@@ -9,10 +9,14 @@ from pathlib import Path
 import pytest
 
 from e2e.soak import in_soak, slow
+from fakes.snapshot_taker import KEYS, take_snapshot
 from harness.paths import REPOSITORY
 from releases import LATEST, RELEASES
 from releases.alias_tables import moved_modules, moved_names, path_of
 from releases.interface import missing_from
+from sheepfs.admin.backup.schedules.outcome import Outcome
+from sheepfs.core.errors import QuotaExceededError, VdiExistsError
+from sheepfs.metadata.catalog import Catalog
 
 FORMS = (
     "import {module}; {module}.__name__",
@@ -68,3 +72,24 @@ def test_what_never_was_there_is_the_usual_error():
             import_module(f"{folder}.nothing")
     with pytest.raises(ImportError):
         from sheepctl.output import nothing  # noqa: F401
+
+
+async def test_methods_that_only_released_programs_call_do_what_they_did(fake_etcd):
+    assert KEYS.request(7, "ab") == f"{KEYS.requests}7/ab"
+
+    outcome = Outcome()
+    for what, error in ("full", QuotaExceededError), ("taken", VdiExistsError):
+        with outcome.step(what):
+            raise error(what)
+    assert outcome.over_quota == {"full"}
+
+    catalog = Catalog(fake_etcd, KEYS)
+    vdi = (await catalog.vdis.create("old.raw", 5)).id
+    await take_snapshot(catalog, fake_etcd, "old.raw", "daily")
+    await catalog.vdis.create("taken.raw", 5)
+    await catalog.vdis.delete("old.raw")
+    with pytest.raises(VdiExistsError):
+        await catalog.names.rename_retired("old.raw", "taken.raw")
+    await catalog.names.rename_retired("old.raw", "new.raw")
+    assert [each.vdi_name for each in await catalog.snapshots.of(vdi)] == ["new.raw"]
+    await catalog.names.check_free("old.raw")

@@ -89,6 +89,11 @@ class Outcome:
     gaps: Gaps | None = None
     """None if this attempt has not looked."""
 
+    @property
+    def over_quota(self) -> set[str]:
+        """The steps that a folder's quota has refused."""
+        return {what for what, code in self.codes.items() if code == ErrorCode.QUOTA_EXCEEDED}
+
     def may_start(self, work: Hashable) -> bool:
         """Return whether no run has reserved this; otherwise it is made up for later."""
         self.has_skipped |= work in self.busy
