@@ -33,22 +33,22 @@ def write_data(device, offset, length):
 
 
 @pytest.mark.parametrize(("offset", "length"), [(0, 9), (99 * MIB, 2 * MIB), (319 * MIB, 9)])
-def test_a_device_with_data_is_not_blank(device, offset, length):
-    assert devices.formatting(device).is_harmless
+def test_a_device_with_data_is_not_blank(machine, device, offset, length):
+    assert devices.formatting(machine, device).is_harmless
     write_data(device, offset, length)
-    assert not devices.formatting(device).is_harmless
+    assert not devices.formatting(machine, device).is_harmless
 
 
 @slow
 @pytest.mark.parametrize("maker", ["mkfs.ext4 -q", "mkfs.xfs -q", "mkswap"])
-def test_a_device_that_wipefs_has_cleared_needs_no_consent(device, maker):
+def test_a_device_that_wipefs_has_cleared_needs_no_consent(machine, device, maker):
     if not shutil.which(maker.split()[0]):
         pytest.skip(f"{maker} is not installed")
     subprocess.run([*maker.split(), device], check=True, capture_output=True)
     write_data(device, 2 * MIB, MIB)
-    assert not devices.formatting(device).is_harmless
+    assert not devices.formatting(machine, device).is_harmless
     subprocess.run(["wipefs", "--all", "--quiet", device], check=True)
-    assert devices.formatting(device).is_harmless
+    assert devices.formatting(machine, device).is_harmless
 
 
 UUID = bytes(range(1, 17))
@@ -65,21 +65,21 @@ HEADERS = {
 
 
 @pytest.mark.parametrize("name", HEADERS)
-def test_a_header_counts_as_cleared_only_without_its_magic_number(device, name):
+def test_a_header_counts_as_cleared_only_without_its_magic_number(machine, device, name):
     offset, before, digits, after = HEADERS[name]
     magic = bytes.fromhex(digits)
     for written, verdict in (magic, "it has DATA"), (bytes(len(magic)), f"it had {name},"):
         with device.open("r+b") as file:
             file.seek(offset % device.stat().st_size)
             file.write(before + written + after)
-        assert verdict in devices.formatting(device).what
+        assert verdict in devices.formatting(machine, device).what
     write_data(device, 0, 2 * MIB)
-    assert not devices.formatting(device).is_harmless
+    assert not devices.formatting(machine, device).is_harmless
 
 
 @slow
 @pytest.mark.parametrize("archive", STORED, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_all_files_of_each_format_are_known(tmp_path, archive):
+def test_all_files_of_each_format_are_known(machine, tmp_path, archive):
     with tarfile.open(archive) as stored:
         for member in filter(tarfile.TarInfo.isfile, stored):
             (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
@@ -87,17 +87,17 @@ def test_all_files_of_each_format_are_known(tmp_path, archive):
     places = [file.parent for file in tmp_path.rglob("sheepfs.json")]
     assert places
     for place in places:
-        erase(place)
+        erase(machine, place)
         assert list(place.iterdir()) == []
 
 
-def test_other_files_stay_even_under_a_nodes_names(tmp_path):
+def test_other_files_stay_even_under_a_nodes_names(machine, tmp_path):
     others = ["log/syslog", "index/a", "packs/ab/cd", "tmp/mine/a", "metadata/key", "away/0"]
     for name in (*others, "sheepfs.json", "segments/0"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     (tmp_path / "tables").symlink_to("away")
-    erase(tmp_path)
+    erase(machine, tmp_path)
     assert all((tmp_path / name).exists() for name in others)
-    assert not any(path.is_file() for path in node_files.own_entries(tmp_path))
+    assert not any(path.is_file() for path in node_files.own_entries(machine, tmp_path))
     assert not (tmp_path / "segments").exists()

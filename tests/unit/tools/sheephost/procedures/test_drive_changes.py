@@ -4,7 +4,6 @@ tests/e2e/test_host_jobs.py runs them on booted hosts.
 """
 
 import os
-import socket
 from dataclasses import replace
 
 import pytest
@@ -13,8 +12,8 @@ import trio
 from e2e.soak import slow
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
-from fakes.snapshot_taker import KEYS, put
-from sheepctl.commands import drive_changes, host_remove, host_reset
+from fakes.snapshot_taker import KEYS
+from fakes.storage_host import UNIT, StorageHost
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.nodes.host_states import Host
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
@@ -23,8 +22,8 @@ from sheepfs.core.records import HolderRecord, LockRecord, NodeRecord, NodeWish
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.runtime.storage_network import address_in, check_network
 from sheephost.drives import host_disks
-from sheephost.plan import steps
-from sheephost.system import departure, host_plan
+from sheephost.procedures import host_reset
+from sheephost.system import host_plan
 from sheephost.system.host_etcd import HostEtcd
 from sheephost.system.token import Token
 from storaged import __main__ as daemon
@@ -33,14 +32,13 @@ from storaged.store import superblock
 pytestmark = slow
 
 
-class Site:
+class Site(StorageHost):
     """Four hosts with a node each. This is host4, whose node is down; its systemd is made up."""
 
     def __init__(self, sheepctl, root):
-        self.sheepctl, self.root, self.place = sheepctl, root, root / "lib/disk1"
-        self.link = root / "units/a.wants/sheepfs-storaged@disk1.service"
-        self.link.parent.mkdir(parents=True)
-        self.link.touch()
+        super().__init__(root, sheepctl.server, "host4")
+        self.sheepctl, sheepctl.machine = sheepctl, self
+        self.answers["systemctl"] = self.systemctl
         self.nodes = {n: Node(n, NodeState.ACTIVE, f"h{n}:1", n, f"h{n}", 1.0) for n in (1, 2, 3)}
         self.nodes[4] = Node(4, NodeState.DOWN, "h4:1", 4, "h4", 1.0)
         self.failing_call = 0
@@ -48,27 +46,27 @@ class Site:
             self.record_place(node, f"host{node}")
         sheepctl.put(KEYS.map, self.map())
         store_node(self.place, 4)
-        (root / "fstab").write_text(f"A {self.place} ext4\nB {self.place}0 ext4\n")
+        self.write(self.fstab, f"A {self.place} ext4\nB {self.place}0 ext4\n")
 
     def record_place(self, node, host):
-        place = NodeRecord(node, f"u{node}", 0, host, str(self.place), "/", self.link.name)
+        place = NodeRecord(node, f"u{node}", 0, host, str(self.place), "/", UNIT)
         self.sheepctl.put(KEYS.place(node), replace(place, serial=f"S{node}").encode())
 
     def map(self, sync=(1, 2, 3)):
         return ClusterMap(1, CLUSTER, self.nodes, {3: (PlacementGroup(1, sync, ()),)}).encoded
 
-    def systemctl(self, _, verb, *__):
+    def systemctl(self, line):
         self.failing_call -= 1
         if self.failing_call == 0:
-            raise TerminalError("interrupted")
-        if verb == "disable":
+            return 1, "interrupted"
+        if line[1] == "disable":
             self.link.unlink()
         return ""
 
-    async def remove(self, session, node, accept_loss=False):
-        del self.nodes[node]
-        await put(session.store, KEYS.wish(node), NodeWish(node, removed=True).encode())
-        await put(session.store, KEYS.map, self.map())
+    def lead(self, wish):
+        if wish.removed:
+            del self.nodes[wish.id]
+            self.put(KEYS.map, self.map())
 
     async def ask(self, nodes, *_):
         said = {"total": 100, "free": 60, "heard": False}
@@ -84,20 +82,7 @@ def store_node(directory, node, cluster=CLUSTER):
 @pytest.fixture
 def site(sheepctl, tmp_path, monkeypatch):
     site = Site(sheepctl, tmp_path)
-    monkeypatch.setattr(socket, "gethostname", lambda: "host4")
     monkeypatch.setattr(Session, "ask", site.ask)
-    monkeypatch.setattr(drive_changes, "check_storage_host", lambda _: None)
-    monkeypatch.setattr(host_plan, "DISK", site.place)
-    monkeypatch.setattr(host_plan, "FSTAB", tmp_path / "fstab")
-    monkeypatch.setattr(host_plan, "HIDDEN", ())
-    monkeypatch.setattr(host_disks, "SETTINGS", tmp_path)
-    monkeypatch.setattr(steps, "LOCK", tmp_path / "lock")
-    for module in (drive_changes, host_remove):
-        monkeypatch.setattr(module, "remove", site.remove)
-    for module in (departure, host_disks):
-        monkeypatch.setattr(module, "ENABLED", tmp_path / "units")
-    for module in (departure, host_disks, host_plan):
-        monkeypatch.setattr(module, "run", site.systemctl)
     return site
 
 
@@ -107,7 +92,7 @@ def test_a_removal_resumes_wherever_it_ended(site, sheepctl, failing_call):
     assert "interrupted" in sheepctl("drive remove S4 --yes").err
     sheepctl.good("drive remove S4 --yes")
     assert not any((4 in site.nodes, site.place.exists(), site.link.exists()))
-    assert (site.root / "fstab").read_text() == f"B {site.place}0 ext4\n"
+    assert site.fstab.read_text() == f"B {site.place}0 ext4\n"
 
 
 def test_no_drive_is_removed_without_consent_or_while_it_is_needed(site, sheepctl):
@@ -119,6 +104,12 @@ def test_no_drive_is_removed_without_consent_or_while_it_is_needed(site, sheepct
     sheepctl.put(KEYS.map, site.map(sync=(4,)))
     assert "groups wait for it" in sheepctl.bad(1, "drive remove 4 --yes")
     assert all((4 in site.nodes, host_plan.has_node(site.place), site.link.exists()))
+
+
+@pytest.mark.parametrize(("flag", "start"), [("", "node 4 is removed\n"), ("--json", "[")])
+def test_node_remove_names_each_node_only_without_json(site, sheepctl, flag, start):
+    done = sheepctl.good(f"node remove 4 --yes {flag}")
+    assert (done.out.startswith(start), done.err, 4 in site.nodes) == (True, "", False)
 
 
 def test_a_directory_that_another_node_has_now_is_left_alone(site, sheepctl):
@@ -140,9 +131,9 @@ def test_old_data_is_erased_only_with_consent_and_never_another_clusters(site, s
 
 
 def test_an_unreadable_settings_file_is_not_taken_for_an_empty_one(site):
-    (site.root / "sheepfs").write_bytes(b"\xff")
+    site.settings_file.write_bytes(b"\xff")
     with pytest.raises(UsageError, match="cannot read"):
-        host_disks.refuse_other_cluster("127.0.0.1:2379", "default")
+        host_disks.refuse_other_cluster(site, "127.0.0.1:2379", "default")
 
 
 def hold_a_disk(sheepctl, owner):
@@ -151,9 +142,9 @@ def hold_a_disk(sheepctl, owner):
     return vdi
 
 
-def test_only_a_dead_host_is_removed(site, sheepctl, monkeypatch):
+def test_only_a_dead_host_is_removed(site, sheepctl):
     assert "is this host" in sheepctl.bad(2, "host remove host4 --yes")
-    monkeypatch.setattr(socket, "gethostname", lambda: "host1")
+    site.host_name = "host1"
     assert "node 3 is up" in sheepctl.bad(1, "host remove host3 --yes")
     vdi = hold_a_disk(sheepctl, "vms:7:/mnt")
     assert "its hold on vm.raw" in sheepctl.good("host remove vms --dry-run").out
@@ -164,12 +155,12 @@ def test_only_a_dead_host_is_removed(site, sheepctl, monkeypatch):
     assert "removed already" in sheepctl.bad(2, "host remove host4 --yes")
 
 
-def test_a_new_member_of_etcd_also_asks_the_host_that_it_replaces(tmp_path, monkeypatch):
+def test_a_new_member_of_etcd_also_asks_the_host_that_it_replaces(machine, tmp_path, monkeypatch):
     """Only etcd's leader promotes a member, and that host may be the leader."""
     members = [
         {"ID": n, "peerURLs": [f"https://h{n}:2380"], "isLearner": n == 3} for n in (1, 2, 3)
     ]
-    heir, asked = HostEtcd("h3", tmp_path), []
+    heir, asked = HostEtcd(machine, "h3", tmp_path), []
     monkeypatch.setattr(heir, "list", lambda _: members)
     monkeypatch.setattr(heir, "_ask_each", lambda hosts, *_: asked.extend(hosts))
     heir._promote(["h2"])
@@ -178,9 +169,9 @@ def test_a_new_member_of_etcd_also_asks_the_host_that_it_replaces(tmp_path, monk
 
 def test_a_host_that_running_vms_depend_on_is_not_reset(site):
     busy = Host("host1", "", disks=("vm.raw",))
-    assert not host_reset._membership_warning([busy])
+    assert not host_reset._membership_warning(site, [busy])
     with pytest.raises(TerminalError, match="sheepctl leave"):
-        host_reset._membership_warning([busy, Host("host4", "", nodes=(4,))])
+        host_reset._membership_warning(site, [busy, Host("host4", "", nodes=(4,))])
 
 
 def test_a_new_mount_at_the_same_place_ends_the_alarm_but_not_the_hold(site, sheepctl):

@@ -4,8 +4,7 @@ tests/sim/test_drive_encrypt.py has real nodes, and tests/e2e/guests/test_encryp
 dm-crypt.
 """
 
-import shutil
-import socket
+import json
 import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
@@ -17,57 +16,62 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, slow
+from fakes.machine import FakeOperator
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
-from sheepctl.commands import drive_changes, drive_encrypt
-from sheepfs.admin.base.session import Address, Session, open_session
+from fakes.storage_host import UNIT, StorageHost, give_cluster_key, run_without_waiting
+from sheepfs.admin.base.session import Address, Session
+from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.repair.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
-from sheepfs.core.errors import TerminalError
-from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.core.racks import RackRecord
 from sheepfs.core.records import NodeRecord, NodeWish
-from sheepfs.identity.cluster_key import ClusterKey
+from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.work_records import WorkRecord
 from sheepfs.runtime import mountinfo
-from sheephost.devices import crypttab, drive_keys, encrypted_drives, luks
-from sheephost.drives import drive_content, host_disks, new_drive
-from sheephost.drives.drive_sealing import Encryption
-from sheephost.plan import proof, steps
-from sheephost.system import departure, host_plan, restart_check
-from sheephost.system.restart_turn import Turn
+from sheepfs.runtime.feedback import SHOW_NOTE
+from sheepfs.runtime.service import DEFAULT_ETCD
+from sheephost.devices import encrypted_drives, luks
+from sheephost.drives import host_disks, new_drive
+from sheephost.drives.drive_sealing import Encryption, note_key
+from sheephost.machine.locks import exclusively
+from sheephost.procedures import drive_encrypt
 from storaged.store import superblock
 
 pytestmark = slow
 PLAIN_DATA = b"what a VM has written"
-UNIT = "sheepfs-storaged@disk1.service"
-END_TURN = Turn.end
+WHERE = Address(DEFAULT_ETCD, "test")
+DATA_OFFSET_BYTES = 80 << 20
+"""The headers claim nearly all of the smallest drive that will do, so overwriting it is quick."""
 
 
-class Site:
+class Site(StorageHost):
     """Hosts with one node each. This is host3, whose node 3 is on a plain drive.
 
     Attributes:
         changes_left: the command is interrupted after so many changes; negative for never.
         is_killed: the interruption is a kill, after which the command changes nothing at all.
         files: those of the drive's file system, by name; None if it has none.
+        after_removal, while_filling: are called when node 3 is removed, and when node 9 has joined.
     """
 
     def __init__(self, sheepctl, root, hosts):
-        self.sheepctl, self.root, self.place = sheepctl, root, root / "lib/disk1"
+        super().__init__(root, sheepctl.server, "host3")
+        self.sheepctl, sheepctl.machine = sheepctl, self
         self.changes_left, self.is_killed, self.reports = -1, False, {}
-        self.device, self.header, self.mounts = root / "sdb", None, [self.place]
-        self.device.write_bytes(PLAIN_DATA * 1000)
+        self.after_removal = self.while_filling = lambda: None
+        self.device, self.header, self.mounted = self.add_device("sdb"), None, [self.place]
+        self.fill_device(PLAIN_DATA * 1000)
         self.files = self.superblock_of(3)
         self.show_files(self.place)
-        self.link = root / "units/a.wants" / UNIT
-        self.link.parent.mkdir(parents=True)
-        self.link.touch()
         self.running = 3
-        (root / "fstab").write_text(f"UUID=plain {self.place} ext4 noatime,nofail 0 2\n")
+        self.write(self.fstab, f"UUID=plain {self.place} ext4 noatime,nofail 0 2\n")
+        self.write(self.local_units.with_name("system-generators") / "systemd-cryptsetup-generator")
+        self.write(self.sysfs / "module/dm_crypt")
         sheepctl.server.expire = lambda: None  # It needs trio, but the site also acts outside it.
         self.nodes, self.pools = {}, {3: (1, 2, 3)}
         for n in range(1, hosts + 1):
@@ -75,9 +79,6 @@ class Site:
         sheepctl.server.members = [EtcdMember(f"host{n}", (f"h{n}",), True) for n in (1, 2, 3)]
 
     # The cluster.
-
-    def put(self, key, value):
-        self.sheepctl.server.commit(Transaction([], [Put(key, value)]))
 
     def publish(self):
         pools = {pool: (PlacementGroup(1, sync),) for pool, sync in self.pools.items()}
@@ -100,19 +101,33 @@ class Site:
                 self.pools[pool] = (*sync, n)
         self.publish()
 
-    async def empty(self, _session, _map, nodes):
-        self.put(KEYS.wish(3), NodeWish(3, draining=True).encode())
+    def lead(self, wish):
+        if wish.removed:
+            self.remove(wish.id)
+        elif wish.draining:
+            self.drain()
+
+    def drain(self):
         self.set_state(3, NodeState.DRAINING)
         self.changed()
         self.pools = {p: tuple(4 if n == 3 else n for n in sync) for p, sync in self.pools.items()}
         self.publish()
 
-    async def remove(self, _session, node):
+    def remove(self, node):
         assert all(node not in sync for sync in self.pools.values())
-        self.put(KEYS.wish(node), NodeWish(node, removed=True).encode())
         del self.nodes[node]
         self.publish()
         self.changed()
+        self.after_removal()
+
+    def before_commit(self):
+        if self.is_dead:
+            raise KeyboardInterrupt
+
+    def open_client(self, where):
+        """Only the copy of the metadata asks for one, and its failure is only a note."""
+        self.while_filling()
+        raise UnreachableError("no node takes a copy")
 
     async def ask(self, nodes, *_):
         said = {"total": 100, "free": 60, "heard": False}
@@ -144,7 +159,15 @@ class Site:
         for name, content in self.files.items():
             (directory / name).write_bytes(content)
 
-    def run(self, line, **_):
+    def fill_device(self, content):
+        with self.device.open("wb") as file:
+            file.seek(DATA_OFFSET_BYTES)
+            file.write(content.ljust(4096, b"\0"))
+
+    def identify_drive(self, path):
+        return {"serial": "Shost3"}
+
+    def execute(self, line, environment=None):
         """Stand in for all programs."""
         program, *words = line
         if self.is_dead:
@@ -172,10 +195,10 @@ class Site:
     def act(self, program, words):
         verb, path = words[0], Path(words[-1])
         if program == "mount":
-            self.mounts.append(path)
+            self.mounted.append(path)
             self.show_files(path)
         elif program == "umount":
-            self.mounts.remove(path)
+            self.mounted.remove(path)
             for file in path.iterdir():
                 file.unlink()
         elif program == "mkfs.ext4":
@@ -197,31 +220,77 @@ class Site:
         if not path.name.startswith("sheepctl-"):  # Such a mount only reads the drive.
             self.changed()
 
-    def create(self, _device, _key, uuid, label, subsystem):
-        assert not any((3 in self.nodes, self.mounts, self.running))
+    def execute_apart(self, line, given, patience_s):
+        """Stand in for cryptsetup, which accepts any key."""
+        verb, printed = line[1], ""
+        options = dict(word[2:].split("=") for word in line if word[:2] == "--" and "=" in word)
+        if self.is_dead:
+            raise KeyboardInterrupt
+        if verb == "luksDump":
+            printed = self.dump_metadata() if "--dump-json-metadata" in line else self.dump_header()
+        elif verb == "luksFormat":
+            self.create(options["uuid"], options["label"], options["subsystem"])
+        elif verb == "config":
+            self.change_header(subsystem=options["subsystem"])
+        elif verb == "token":
+            tokens = self.header.tokens
+            self.change_header(tokens={**tokens, len(tokens): json.loads(given)})
+        return subprocess.CompletedProcess(line, 0, printed, "")
+
+    def dump_header(self):
+        uuid, label, subsystem = self.header.uuid, self.header.label, self.header.subsystem
+        return f"Version: 2\nUUID: {uuid}\nLabel: {label}\nSubsystem: {subsystem}\n"
+
+    def dump_metadata(self):
+        segments = {0: {"offset": DATA_OFFSET_BYTES}}
+        return json.dumps({"segments": segments, "tokens": self.header.tokens, "keyslots": [0]})
+
+    def create(self, uuid, label, subsystem):
+        assert not any((3 in self.nodes, self.mounted, self.running))
         self.header = self.files = None
         self.changed()
         self.header = luks.Header(uuid, label, subsystem)
         self.changed()
 
-    def relabel(self, _device, _label, subsystem):
-        self.header = replace(self.header, subsystem=subsystem)
+    def change_header(self, **changes):
+        self.header = replace(self.header, **changes)
         self.changed()
 
-    def mount_table(self, *_):
-        return [mountinfo.Mount(p, 0, "/", "ext4", False, str(self.device)) for p in self.mounts]
+    def mounts(self):
+        number, source = self.device_number(self.device), str(self.device)
+        return [mountinfo.Mount(path, number, "/", "ext4", False, source) for path in self.mounted]
+
+    # The test's side.
+
+    def in_session(self, work, **options):
+        async def run():
+            async with self.open_session(WHERE) as session:
+                return await work(session, **options)
+
+        return trio.run(run)
+
+    def encrypt(self, on_note):
+        """Run the procedure on node 3, and react to what it waits for."""
+
+        async def run():
+            SHOW_NOTE.set(lambda text: text.startswith("waiting") and on_note(text))
+            return await drive_encrypt.encrypt_drive(self, FakeOperator(), WHERE, "3")
+
+        return trio.run(run)
 
     @property
     def turn(self):
         return WorkRecord.decode(self.sheepctl.server.keys[KEYS.restart_turn].value)
 
     def assert_converted(self):
-        assert (self.header.subsystem, self.running, self.mounts) == ("", 9, [self.place])
-        assert PLAIN_DATA not in self.device.read_bytes()
+        assert (self.header.subsystem, self.running, self.mounted) == ("", 9, [self.place])
+        with self.device.open("rb") as file:
+            file.seek(DATA_OFFSET_BYTES)
+            assert PLAIN_DATA not in file.read()
         assert 3 not in self.nodes
         assert all(len(sync) == pool for pool, sync in self.pools.items())
-        (line,) = (self.root / "fstab").read_text().splitlines()
-        assert line.startswith(f"/dev/mapper/sheepfs-{self.header.uuid} {self.place} ")
+        (line,) = self.fstab.read_text().splitlines()
+        assert line.startswith(f"{self.mapper}/sheepfs-{self.header.uuid} {self.place} ")
         assert KEYS.restart_turn not in self.sheepctl.server.keys
 
     def refusal(self, line="drive encrypt 3 --yes"):
@@ -233,95 +302,25 @@ class Site:
         return done.err
 
 
-def host_stand_ins(site, root):
-    """Replace the host's programs, mounts and system files."""
-    return {
-        socket: {"gethostname": lambda: "host3"},
-        subprocess: {"run": site.run},
-        shutil: {"chown": lambda *_: None},
-        mountinfo: {"read": site.mount_table},
-        steps: {"LOCK": root / "lock", "durable": QuickFiles, "_ENABLED_UNITS": root},
-        departure: {"ENABLED": root / "units"},
-        restart_check: {"own_address": lambda _: None},
-        drive_content: {"TEMPORARY_MOUNTS": root / "sheepctl-"},
-        host_disks: {"SETTINGS": root, "ENABLED": root / "units"},
-        host_plan: {
-            "DISK": site.place,
-            "FSTAB": root / "fstab",
-            "_is_device": lambda path: path == site.device,
-            "is_used": lambda disk, place: disk == site.device and place in site.mounts,
-        },
-    }
-
-
-def encryption_stand_ins(site, root):
-    """Replace cryptsetup and the drive's keys."""
-    return {
-        crypttab: {"CRYPTTAB": root / "crypttab"},
-        drive_keys: {"store": lambda *_: None, "key_of": lambda *_: b"key"},
-        encrypted_drives: {"check_host": lambda: None, "UPKEEP_DROP_IN": root},
-        new_drive: {"SMALLEST_BYTES": 0, "_LUKS_HEADER_BYTES": 0},
-        luks: {
-            "create": site.create,
-            "relabel": site.relabel,
-            "read_header": lambda _: site.header,
-            "mapping_of": lambda _: None,
-            "open_as": lambda _device, name, _key: luks.MAPPER / name,
-            "close": lambda _: None,
-        },
-    }
-
-
-def command_stand_ins(site, root):
-    """Replace what the command asks of the administrator and of the other nodes."""
-
-    async def end(turn, *failure):
-        if not site.is_dead:
-            await END_TURN(turn, *failure)
-
-    return {
-        Session: {"ask": site.ask},
-        proof: {"SETTLE_S": 0},
-        Turn: {"end": end},
-        drive_encrypt.drive_conversion: {"identify_drive": lambda _: {"serial": "Shost3"}},
-        drive_encrypt: {
-            "LOCK": root / "own-lock",
-            "POLL_S": 0,
-            "STEADY_S": 0,
-            "check_storage_host": lambda _: None,
-            "read_encryption": AsyncMock(return_value=Encryption(is_required=True)),
-            "copy_to_drives": AsyncMock(),
-            "try_to_seal": AsyncMock(),
-            "empty": site.empty,
-            "remove": site.remove,
-        },
-    }
+@pytest.fixture
+def cluster_key(sheepctl, tmp_path):
+    return give_cluster_key(sheepctl.server, tmp_path / "certificate")
 
 
 @pytest.fixture
-def make_site(sheepctl, tmp_path, monkeypatch):
-    numbers = count()
+def make_site(sheepctl, cluster_key, tmp_path, monkeypatch):
+    numbers, first_keys = count(), dict(sheepctl.server.keys)
+    monkeypatch.setattr(trio, "run", run_without_waiting)
 
     def make_site(hosts=3):
-        root = tmp_path / str(next(numbers))
-        root.mkdir()
-        for key in [key for key in sheepctl.server.keys if key != KEYS.config]:
-            del sheepctl.server.keys[key]
-        site = Site(sheepctl, root, hosts)
-        for stand_ins in host_stand_ins, encryption_stand_ins, command_stand_ins:
-            for owner, values in stand_ins(site, root).items():
-                for name, value in values.items():
-                    monkeypatch.setattr(owner, name, value)
+        sheepctl.server.keys = dict(first_keys)
+        site = Site(sheepctl, tmp_path / str(next(numbers)), hosts)
+        site.certificate = tmp_path / "certificate"
+        site.in_session(note_key, requires=True)
+        monkeypatch.setattr(Session, "ask", site.ask)
         return site
 
     return make_site
-
-
-class QuickFiles:
-    """`sheepfs.runtime.durable`, without waiting for the disk."""
-
-    replace = staticmethod(Path.replace)
-    sync = make_directories = staticmethod(lambda _: None)
 
 
 @pytest.fixture
@@ -390,12 +389,8 @@ def test_the_plan_says_that_the_quarantine_is_erased(site, sheepctl):
     assert "5 objects in its quarantine" in sheepctl.good("drive encrypt 3 --dry-run").out
 
 
-def test_a_removed_nodes_drive_is_kept_if_data_was_lost_meanwhile(site, sheepctl, monkeypatch):
-    async def remove_and_lose_blocks(*arguments):
-        await site.remove(*arguments)
-        site.reports[1] = {"unrepaired_blocks": 2}
-
-    monkeypatch.setattr(drive_encrypt, "remove", remove_and_lose_blocks)
+def test_a_removed_nodes_drive_is_kept_if_data_was_lost_meanwhile(site, sheepctl):
+    site.after_removal = lambda: site.reports.update({1: {"unrepaired_blocks": 2}})
     assert "a rescue may need it" in sheepctl("drive encrypt 3 --yes").err
     assert "a rescue may need it" in site.refusal()
     assert site.files == site.superblock_of(3)
@@ -425,24 +420,22 @@ def test_a_refusal_frees_the_turn_of_a_killed_run_that_had_changed_nothing(site,
     site.put(KEYS.restart_turn, killed.encode())
     site.set_state(2, NodeState.DOWN)
     site.refusal("drive encrypt 3 --dry-run")
-    with steps.exclusively(drive_encrypt.LOCK):
+    with exclusively(site.encrypt_lock):
         site.refusal()
     assert "has the state down" in sheepctl("drive encrypt 3 --yes").err
     assert KEYS.restart_turn not in sheepctl.server.keys
 
 
 def test_damage_that_shows_while_the_drive_is_filled_is_no_success(site, sheepctl):
-    drive_encrypt.copy_to_drives.side_effect = lambda _: site.reports.update(
-        {1: {"unrepaired_blocks": 2}}
-    )
+    site.while_filling = lambda: site.reports.update({1: {"unrepaired_blocks": 2}})
     done = sheepctl("drive encrypt 3 --yes")
     assert (done.code, "2 corrupt blocks" in done.err) == (1, True)
 
 
-def test_a_refill_that_is_stuck_stays_unfinished(site, sheepctl, monkeypatch):
-    monkeypatch.setattr(drive_encrypt, "NO_PROGRESS_S", 0)
-    drive_encrypt.copy_to_drives.side_effect = lambda _: site.set_state(9, NodeState.RECOVERING)
-    assert "node 9 is recovering, and nothing" in sheepctl("drive encrypt 3 --yes").err
+def test_a_refill_that_is_stuck_stays_unfinished(site):
+    site.while_filling = lambda: site.set_state(9, NodeState.RECOVERING)
+    with pytest.raises(TerminalError, match="node 9 is recovering, and nothing"):
+        site.encrypt(lambda _: trio.lowlevel.current_clock().jump(drive_encrypt.NO_PROGRESS_S))
     assert "node 9 is recovering" in site.turn.failure
 
 
@@ -463,15 +456,15 @@ def test_one_command_has_the_turn(site, host, command):
 
 
 def test_a_second_run_for_the_same_drive_leaves_the_first_alone(site):
-    with steps.exclusively(drive_encrypt.LOCK):
+    with exclusively(site.encrypt_lock):
         assert "running on this host already" in site.refusal()
 
 
-def test_it_waits_for_another_command_that_changes_the_host(site, sheepctl, monkeypatch):
+def test_it_waits_for_another_command_that_changes_the_host(site):
     with ExitStack() as other:
-        other.enter_context(steps.exclusively())
-        monkeypatch.setattr(steps, "note", waits := Mock(side_effect=lambda _: other.close()))
-        sheepctl.good("drive encrypt 3 --yes")
+        other.enter_context(exclusively(site.setup_lock))
+        waits = Mock(side_effect=lambda _: other.close())
+        assert site.encrypt(waits).new_node == 9
     waits.assert_called_once()
 
 
@@ -484,17 +477,14 @@ def test_ctrl_c_ends_the_overwriting_at_once(site, sheepctl, monkeypatch):
 @pytest.fixture
 def _half_converted(site, sheepctl, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(encrypted_drives, "overwrite", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(trio.from_thread, "check_cancelled", Mock(side_effect=KeyboardInterrupt))
         assert sheepctl("drive encrypt 3 --yes").code == 130
     assert "`sheepctl drive encrypt 3` on host3" in " ".join(sheepctl("cluster status").out.split())
-    monkeypatch.setattr(Path, "is_block_device", lambda path: path == site.device)
-    for name in "check_storage_host", "read_encryption", "try_to_seal":
-        monkeypatch.setattr(drive_changes, name, getattr(drive_encrypt, name))
 
 
 @pytest.mark.usefixtures("_half_converted")
 def test_a_failed_addition_does_not_forget_a_half_converted_drive(site, sheepctl, monkeypatch):
-    monkeypatch.setattr(encrypted_drives, "overwrite", Mock(side_effect=TerminalError("EIO")))
+    monkeypatch.setattr(trio.from_thread, "check_cancelled", Mock(side_effect=TerminalError("EIO")))
     for _ in range(2):
         assert "EIO" in sheepctl(f"drive add {site.device} --yes").err
         assert "`sheepctl drive add " in " ".join(sheepctl("cluster status").out.split())
@@ -512,7 +502,7 @@ def test_only_a_working_drive_with_nothing_else_on_it_is_erased(site):
     site.files["debian.iso"] = b""
     assert "has other files (debian.iso)" in site.refusal()
     site.files = site.superblock_of(3)
-    site.mounts.append(site.root / "elsewhere")
+    site.mounted.append(site.root / "elsewhere")
     assert "is also mounted at" in site.refusal()
     site.files = site.superblock_of(2)
     assert "drive replace 3 DEVICE" in site.refusal()
@@ -522,16 +512,16 @@ def test_only_a_working_drive_with_nothing_else_on_it_is_erased(site):
 
 
 def test_encryption_must_be_on(site):
-    drive_encrypt.read_encryption.return_value = Encryption()
+    site.put(KEYS.setting(ENCRYPTION.name), EncryptionRecord().encode())
     assert "cluster security --encrypt" in site.refusal()
 
 
 def test_the_new_node_keeps_the_class_the_rack_and_the_daemons_settings(site, sheepctl):
     site.put(KEYS.wish(3), NodeWish(3, weight=2.0, device_class="hdd").encode())
     site.put(f"{KEYS.racks}3", RackRecord(3, wanted="east").encode())
-    host_disks.settings_of(site.place).write_text("STORAGED_OPTIONS=--metrics :9700\n")
+    host_disks.settings_of(site, site.place).write_text("STORAGED_OPTIONS=--metrics :9700\n")
     assert "weight of 2 is not kept" in sheepctl.good("drive encrypt 3 --yes").out
-    assert "--metrics :9700 --class hdd" in host_disks.settings_of(site.place).read_text()
+    assert "--metrics :9700 --class hdd" in host_disks.settings_of(site, site.place).read_text()
     assert NodeWish.decode(sheepctl.server.keys[KEYS.wish(9)].value).device_class == "hdd"
     assert RackRecord.decode(sheepctl.server.keys[f"{KEYS.racks}9"].value).rack == "east"
 
@@ -540,17 +530,17 @@ def test_the_new_node_keeps_the_class_the_rack_and_the_daemons_settings(site, sh
 def test_the_new_node_keeps_the_default_port_or_says_that_it_does_not(site, sheepctl, is_taken):
     site.link.with_name("sheepfs-storaged@disk2.service").touch()
     if not is_taken:
-        (site.root / "sheepfs-storaged-disk2").write_text("STORAGED_OPTIONS=--listen :7001\n")
+        site.write(
+            site.settings_dir / "sheepfs-storaged-disk2", "STORAGED_OPTIONS=--listen :7001\n"
+        )
     said = sheepctl.good("drive encrypt 3 --yes").err
-    assert host_disks.settings_of(site.place).exists() == ("another port" in said) == is_taken
+    assert host_disks.settings_of(site, site.place).exists() == ("another port" in said) == is_taken
 
 
 @pytest.mark.parametrize("is_saved", [False, True])
-def test_an_unsaved_cluster_key_is_named_before_and_after(site, sheepctl, monkeypatch, is_saved):
-    key = ClusterKey(bytes(32))
-    keyring = drive_keys.Keyring(CLUSTER, key, {}, key.id if is_saved else "")
-    drive_encrypt.read_encryption.return_value = Encryption(True, keyring)
-    monkeypatch.setattr(drive_keys, "seal", lambda *_: None)
+def test_an_unsaved_cluster_key_is_named_before_and_after(site, sheepctl, cluster_key, is_saved):
+    if is_saved:
+        site.in_session(note_key, saved=cluster_key)
     done = sheepctl.good("drive encrypt 3 --yes")
     for said in done.out, done.err:
         assert ("cluster key --saved FILE" in said) != is_saved
@@ -568,11 +558,10 @@ def test_an_unsaved_cluster_key_is_named_before_and_after(site, sheepctl, monkey
 def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
     site, sheepctl, monkeypatch, is_degraded, has_disks, content, is_sampled
 ):
-    async def plan():
-        async with open_session(Address("etcd:1", "test")) as session:
-            is_urgent = await new_drive.lacks_copies(session)
+    async def plan(session):
+        is_urgent = await new_drive.lacks_copies(session)
         return await new_drive.plan_drive(
-            site.device, site.place, CLUSTER, (), Encryption(True), is_urgent=is_urgent
+            site, site.device, site.place, CLUSTER, (), Encryption(True), is_urgent=is_urgent
         )
 
     if has_disks:
@@ -581,29 +570,24 @@ def test_a_rebuild_does_not_wait_for_the_check_of_a_blank_drive(
     del site.nodes[3]
     site.pools = {3 if is_degraded else 2: (1, 2)}
     site.publish()
-    site.files, site.mounts, site.running = None, [], 0
-    site.device.write_bytes(content.ljust(4096, b"\0"))
-    monkeypatch.setattr(Path, "is_block_device", lambda path: path == site.device)
-    monkeypatch.setattr(encrypted_drives, "overwrite", overwrite := Mock())
-    planned = trio.run(plan)
-    (encrypt,) = new_drive.before_mount(site.device, planned, Encryption(True))
+    site.files, site.mounted, site.running = None, [], 0
+    site.fill_device(content)
+    monkeypatch.setattr(trio.from_thread, "check_cancelled", overwrites_a_piece := Mock())
+    planned = site.in_session(plan)
+    (encrypt,) = new_drive.before_mount(site, site.device, planned, Encryption(True))
     trio.run(encrypt.do)
     assert ("old plain data may remain" in planned.notes[0]) == is_sampled
     assert (site.header.subsystem == encrypted_drives.SAMPLED) == is_sampled
-    assert overwrite.called != is_sampled
+    assert overwrites_a_piece.called != is_sampled
 
 
-def test_it_is_not_done_until_the_new_node_has_its_data(site, sheepctl, monkeypatch):
-    async def fetch(*_):
-        site.set_state(9, NodeState.RECOVERING)
-
+def test_it_is_not_done_until_the_new_node_has_its_data(site):
     def finish_on_note(text):
         assert text == "waiting: node 9 is recovering"
         site.set_state(9, NodeState.ACTIVE)
 
-    monkeypatch.setattr(drive_encrypt, "copy_to_drives", fetch)
-    monkeypatch.setattr(drive_encrypt, "say", finish_on_note)
-    sheepctl.good("drive encrypt 3 --yes")
+    site.while_filling = lambda: site.set_state(9, NodeState.RECOVERING)
+    site.encrypt(finish_on_note)
     assert site.nodes[9].state is NodeState.ACTIVE
 
 
