@@ -1,1 +1,1 @@
-"""Preparing a drive for a node, converting it to an encrypted one, and sealing its key."""
+"""This host's drives: finding their nodes, preparing and encrypting them, and sealing keys."""

@@ -94,9 +94,8 @@ def _problem(machine: Machine, device: Path, header: luks.Header, name: str) -> 
             return f"{machine.crypttab} also unlocks it as {other.name}"
     if harmful := sorted(_HARMFUL.intersection(entry.options)):
         return f"{its_line} has the option {harmful[0]}"
-    if "noauto" in entry.options and not _is_in_fstab(
-        machine, name
-    ):  # A mount would ask for the mapping.
+    # A mount would ask for the mapping.
+    if "noauto" in entry.options and not _is_in_fstab(machine, name):
         return f"{its_line} has the option noauto"
     if entry.key_file:
         return _key_problem(machine, device, header, entry.key_file, entry)
@@ -143,9 +142,9 @@ def _key_problem(
         return f"its key file {file} is empty"
     if slot not in (None, *header.slots):
         return f"its header has no key slot {slot}"
-    return (
-        "" if luks.accepts(machine, device, key, slot) else f"its key file {file} does not open it"
-    )
+    if not luks.accepts(machine, device, key, slot):
+        return f"its key file {file} does not open it"
+    return ""
 
 
 def _is_key_kept_elsewhere(machine: Machine, header: luks.Header, name: str) -> bool:

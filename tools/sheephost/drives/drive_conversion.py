@@ -36,17 +36,11 @@ def find_device(machine: Machine, old: NodeRecord, place: Path | None, *, is_rem
     Args:
         place: the node's data directory; None if it has none here any more.
     """
-    if (
-        is_removed
-        and (device := _resolve(machine, f"UUID={header_uuid(old)}"))
-        and _is_begun(machine, device, old)
-    ):
+    device = _resolve(machine, f"UUID={header_uuid(old)}") if is_removed else None
+    if device and _is_begun(machine, device, old):
         return device
-    if (
-        place
-        and (device := _device_at(machine, place))
-        and _is_plain_drive_of(machine, device, old)
-    ):
+    device = _device_at(machine, place) if place else None
+    if device and _is_plain_drive_of(machine, device, old):
         return device
     if is_removed and _has_lost_its_header(machine, Path(old.device), old):
         return Path(old.device)

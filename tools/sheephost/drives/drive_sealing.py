@@ -207,9 +207,8 @@ async def check_boot(machine: Machine, session: Session) -> BootCheck:
     setting = await ENCRYPTION.get(session)
     if not setting.is_used:
         return check
-    await read_encryption(
-        machine, session, None
-    )  # With the cluster key, a lost key file is made anew.
+    # With the cluster key, a lost key file is made anew.
+    await read_encryption(machine, session, None)
     removed = await removed_nodes(session)
     verdicts: dict[str, StaysLockedError | None] = {}
     for place in await session.catalog.places.all():

@@ -262,25 +262,21 @@ class _Attempt:
 
     def undo(self) -> None:
         """Bring that state back. Raises SheepError or OSError."""
-        drive, place = self._drive, self._place
-        if (
-            self._was_enabled
-            or not os.path.lexists(place)
-            or host_plan.is_running(self._machine, place)
-        ):
+        machine, drive, place = self._machine, self._drive, self._place
+        if self._was_enabled or not os.path.lexists(place) or host_plan.is_running(machine, place):
             return  # This attempt has left no broken node.
-        if not (stop := host_disks.stop_daemon(self._machine, place)).is_done():
+        if not (stop := host_disks.stop_daemon(machine, place)).is_done():
             stop.do()
         if self._was_empty and not host_plan.has_node(drive):
-            node_files.delete(node_files.own_entries(self._machine, drive))
+            node_files.delete(node_files.own_entries(machine, drive))
         if self._directory:
             os.chown(drive, self._directory.st_uid, self._directory.st_gid)
         if not self._was_prepared:
-            host_disks.release_place(self._machine, place, keeps_settings=True).do()
+            host_disks.release_place(machine, place, keeps_settings=True).do()
         if self._settings is None:
-            host_disks.settings_of(self._machine, place).unlink(missing_ok=True)
+            host_disks.settings_of(machine, place).unlink(missing_ok=True)
         else:
-            config_files.save(host_disks.settings_of(self._machine, place), self._settings)
+            config_files.save(host_disks.settings_of(machine, place), self._settings)
         note(f"the attempt is undone: this host does not use {drive}")
         if self._was_prepared:
             note(f"{place} was there before. To take it away: sheepctl drive remove {place}")
