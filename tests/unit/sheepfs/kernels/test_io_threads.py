@@ -5,6 +5,7 @@ import random
 import select
 import socket
 from contextlib import ExitStack, suppress
+from itertools import count
 from threading import Thread
 from time import monotonic_ns
 
@@ -92,7 +93,10 @@ def test_each_request_ends_once_while_the_loop_withdraws_some(tmp_path, module):
     rng, wanted, reads = random.Random(1), {}, set()
     with Loop(tmp_path, module, most_running=3) as loop:
         loop.start(6)
-        for unique in range(800):
+        for unique in count():
+            # On a busy machine, most reads are withdrawn before a thread gets to them.
+            if unique >= 800 and len(reads & loop.replies.keys()) > 50:
+                break
             offset, size = rng.randrange(50) * BLOCK, rng.choice([1, 1, 2, 9]) * BLOCK
             wanted[unique] = DATA[offset : offset + size]
             if rng.random() < 0.3:
