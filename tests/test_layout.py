@@ -45,7 +45,6 @@ def test_no_modules_or_folders_import_each_other():
         for imported in all_imported:
             ours, theirs = neighbours(importer, imported)
             needs[ours].add(theirs)
-    needs["sheephost"].discard("sheepctl")
     for graph in (imports(), needs):
         TopologicalSorter(graph).prepare()  # Raises CycleError, which lists the cycle.
 
@@ -78,6 +77,21 @@ def test_each_package_says_what_belongs_there_and_the_unit_tests_mirror_the_fold
         mirrored = REPOSITORY / folder.relative_to(REPOSITORY / "tests/unit")
         # A folder that is gone may have left its __pycache__ or its stubs.
         assert any(file.is_file() and file.suffix != ".pyi" for file in mirrored.glob("*")), folder
+
+
+def test_sheephost_reaches_the_host_only_through_a_machine_and_never_prints():
+    direct = re.compile(
+        r"\b(subprocess\.[a-z]|socket\.|TCP\.|os\.geteuid|mountinfo\.|(?<!\.)open_(session|client)\()"
+        r"""|Path\(f?"/(?!proc/self/)|\bMachine\(|\b(print|input)\(|sys\.std"""
+    )
+    found = [
+        f"{file.name}: {use[0]}"
+        for file in python_files("tools/sheephost")
+        # A report only reads, and shows the real host whatever the machine.
+        if file.parent.name != "machine" and file.name != "host_report.py"
+        for use in direct.finditer(file.read_text())
+    ]
+    assert not found
 
 
 def documented_modules():

@@ -238,9 +238,8 @@ def test_a_vm_in_a_worker_is_found(site):
     disk = site.disk("a")
     site.vm(f"driver=file,locking=off,filename={disk}", "none", "--image-opts")
     assert site.worker_of("a") == 1
-    assert (
-        programs_with_disks(Machine()).count(f"a.raw by qemu-io ({site.vms[0].process.pid})") == 1
-    )
+    programs = programs_with_disks(Machine())
+    assert programs.count(f"a.raw by qemu-io ({site.vms[0].process.pid})") == 1
     with pytest.raises(UsageError, match="is a worker"):
         check_mount(site.folder / "1")
 

@@ -50,7 +50,7 @@ async def guarded(operator: Operator, planner: Planner) -> Plan:
 
 
 async def run_plan(operator: Operator, plan: Plan) -> None:
-    """Like `guarded`, for a plan that is the same in every state of the host and the cluster."""
+    """Like `guarded`, for a plan that destroys nothing, and so need not be made again."""
     get_consent(operator, plan)
     await execute(operator, plan)
 

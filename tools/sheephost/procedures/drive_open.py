@@ -10,7 +10,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.identity.cluster_key import ClusterKey
 from sheephost.devices import drive_keys, encrypted_drives, luks
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import execute, get_consent
+from sheephost.plan.guard import run_plan
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
@@ -33,8 +33,7 @@ async def open_drive(
     mapping = luks.mapping_of(machine, device) or machine.mapper / encrypted_drives.name_of(header)
     unlock = partial(encrypted_drives.unlock, machine, device, header)
     plan = Plan([Step(f"store the key of {device}, and unlock it", unlock)])
-    get_consent(operator, plan)
-    await execute(operator, plan)
+    await run_plan(operator, plan)
     return Opened(mapping, drive_keys.key_file(machine, header.uuid))
 
 

@@ -15,7 +15,7 @@ from sheepfs.metadata.identities import Identities
 from sheepfs.runtime.feedback import note
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, KEEP_THE_EARLIER_KEY, try_to_seal
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import execute
+from sheephost.plan.guard import run_plan
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
@@ -35,10 +35,7 @@ class Rotated(NamedTuple):
 async def rotate(
     machine: Machine, operator: Operator, where: Where, *, begins: bool = False
 ) -> Rotated:
-    """Take a rotation as far as it goes now. It destroys nothing, so it needs no consent.
-
-    Raises SheepError.
-    """
+    """Take a rotation as far as it goes now. Raises SheepError."""
     async with machine.open_session(where) as session:
         me = machine.identity.me if machine.identity else None
         rotation = AuthorityRotation(session.store, session.keys, me, session.compare_clocks)
@@ -53,7 +50,7 @@ async def rotate(
                 Step("give this host's drives the new key", partial(try_to_seal, machine, session)),
             ]
         steps.append(Step("advance the rotation", partial(_advance, rotation)))
-        await execute(operator, Plan(steps))
+        await run_plan(operator, Plan(steps))
         behind = await rotation.behind()
         return Rotated(await Identities(session.store, session.keys).security(), behind)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from sheepfs.core.errors import UsageError
 from sheephost.machine.files import write
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import execute, get_consent
+from sheephost.plan.guard import run_plan
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
@@ -47,9 +47,7 @@ async def install_units(
     steps = [Step(f"write the units to {place}", partial(_write_units, files, programs))]
     if directory is None:
         steps += _systemd_steps(machine)
-    plan = Plan(steps)
-    get_consent(operator, plan)
-    await execute(operator, plan)
+    await run_plan(operator, Plan(steps))
     return Installed(place, files)
 
 

@@ -7,9 +7,8 @@ tests/e2e/test_host_jobs.py runs the steps on booted hosts.
 import argparse
 import importlib
 import inspect
+import json
 import shutil
-import socket
-import subprocess
 import sys
 from contextlib import nullcontext
 from dataclasses import replace
@@ -21,10 +20,13 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.machine import FakeMachine, FakeOperator
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
+from fakes.storage_host import give_cluster_key, run_without_waiting
+from sheepctl import terminal
 from sheepctl.commandline.parser import build_parser
-from sheepctl.commands import cluster_recover, cluster_restore, drive_encrypt, join
+from sheepctl.commands import cluster_recover
 from sheepfs.admin.base import session
 from sheepfs.admin.nodes import nodes
 from sheepfs.admin.nodes.loss_assessment import Assessment
@@ -32,23 +34,24 @@ from sheepfs.admin.repair import losses
 from sheepfs.admin.repair.last_copies import LastCopies, UnverifiedError
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError, UnreachableError
-from sheepfs.core.metadata_export import Export
 from sheepfs.core.records import NodeRecord, NodeWish
 from sheepfs.core.restore import Restore
+from sheepfs.core.security_records import EncryptionRecord, IdentityRecord
 from sheepfs.core.seen import HighestSeen
+from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import TOKEN, describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.work_records import WorkRecord
-from sheepfs.net.transport import TCP
+from sheepfs.runtime.mountinfo import Mount
 from sheephost.devices import encrypted_drives, node_files
-from sheephost.drives import drive_content, drive_conversion, host_disks, new_drive
-from sheephost.drives.drive_sealing import Encryption
+from sheephost.drives import drive_content, host_disks
 from sheephost.plan import guard
+from sheephost.plan.plan import Erasure, Plan
 from sheephost.plan.proof import Proof
-from sheephost.restore import etcd_alone, etcd_states
-from sheephost.restore.host_sources import HostSources
-from sheephost.restore.restore_source import Source
+from sheephost.plan.steps import Stage
+from sheephost.procedures import host_remove, release_hold
 from sheephost.system import host_etcd, host_plan
 from sheephost.system.host_etcd import HostEtcd
 from sheephost.system.token import Token
@@ -56,6 +59,7 @@ from storaged.store import superblock
 
 FREE, YES, LOSS, NEVER = "", "--yes", "--yes --accept-loss", None
 STATES = ("healthy", "degraded", "unreachable")
+HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 GUARDED = {
     ("cluster init", "10.0.0.3 --drive BLANK"): (FREE, FREE, FREE),
     ("cluster init", "10.0.0.3 --drive USED"): (YES, YES, YES),
@@ -75,7 +79,7 @@ GUARDED = {
     ("metadata rejoin", ""): (FREE, NEVER, NEVER),
     ("metadata recover", "--lost 10.0.0.1 10.0.0.2"): (NEVER, NEVER, YES),
     ("metadata release", ""): (LOSS, NEVER, NEVER),
-    ("cluster restore", ""): (NEVER, NEVER, YES),
+    ("cluster restore", f"{' '.join(HOSTS)} --from EXPORT --without-key"): (NEVER, NEVER, YES),
     ("cluster recover", ""): (NEVER, LOSS, NEVER),
 }
 """For each call on host3: the flags without which a script cannot run it, in each of the states."""
@@ -121,13 +125,13 @@ HARMLESS = {
 DESTROYERS = {
     *(drive_content.erase, node_files.delete, host_plan.use_disk, host_disks.release_place),
     *(encrypted_drives.begin, encrypted_drives.encrypt, encrypted_drives.overwrite),
-    *(nodes.remove, losses.accept_loss, HostEtcd.end, HostEtcd.set_aside, HostEtcd.remove_dead),
+    *(nodes.remove, losses.accept_loss, host_etcd.end, host_etcd.set_aside, HostEtcd.remove_dead),
 }
 """Functions that only a guarded command may use."""
-TOKEN = Token("test", "https://10.0.0.1:2379", {"identity.key": "secret"}).encode()
-ETCD = host_etcd.endpoints(["10.0.0.1", "10.0.0.2", "10.0.0.3"])
-COPY_OF_ETCD = session.Address("copy:1", "test")
+ETCD = host_etcd.endpoints(HOSTS)
+RECORDS = KEYS.work, KEYS.running_work, KEYS.restart_turn, "/sheepfs-transactions/"
 APPROVED = "the guard has let the steps through"
+NO_STEP = "There is nothing to replace on this host."
 
 
 def all_commands(parser):
@@ -177,7 +181,8 @@ def reachable(function, found):
             used = [function.__globals__.get(name) for name in names]
             owners = [each for each in used if inspect.ismodule(each) or inspect.isclass(each)]
             # `join` is far more often that of a string.
-            used += [getattr(o, n) for o in owners for n in names - {"join"} if n in vars(o)]
+            members = [getattr(o, n) for o in owners for n in names if n in vars(o)]
+            used += [each for each in members if each is not HostEtcd.join]
             for each in used:
                 reachable(each, found)
     return found
@@ -185,40 +190,78 @@ def reachable(function, found):
 
 @slow
 def test_exactly_the_guarded_commands_can_destroy(commands):
+    """`run_plan` is not followed: it is for plans that destroy nothing."""
     for name, parser in commands.items():
         if name not in ("completion", "man"):
             module = importlib.import_module(module_of(parser))
-            used = reachable(getattr(module, parser.get_default("function")), set())
+            used = reachable(getattr(module, parser.get_default("function")), {guard.run_plan})
             assert (guard.get_consent in used) == (name in dict(GUARDED.keys())), name
             assert guard.get_consent in used or not used & DESTROYERS, name
 
 
 def test_the_guard_erases_no_node_without_a_proof():
-    erasure = guard.Erasure(Path("/dev/sdb"), "the files of node 3", node=3)
+    erasure = Erasure(Path("/dev/sdb"), "the files of node 3", node=3)
     for steps in [], [Proof(None, [4], "test").step]:
         with pytest.raises(AssertionError, match="without a proof"):
-            trio.run(guard.execute, argparse.Namespace(), guard.Plan(steps, [erasure]))
+            trio.run(guard.execute, FakeOperator(), Plan(steps, [erasure]))
+
+
+class Host3(FakeMachine):
+    """Its nodes answer unless they are `silent`. If `is_cut_off`, only a copy of etcd does."""
+
+    def __init__(self, root):
+        super().__init__(root, name="host3", address="10.0.0.3")
+        self.silent, self.is_cut_off, self.reports = set(), False, {}
+        voters = [{"peerURLs": [url]} for url in ETCD.split(",")]
+        self.answers["etcdctl"] = lambda line: (
+            json.dumps({"members": voters}) if "list" in line else (1, "no answer")
+        )
+        self.answers["cp --archive"] = lambda line: shutil.copytree(line[2], f"{line[3]}/member")
+
+    def open_etcd(self, endpoints, identity):
+        if self.is_cut_off and "127.0.0.1" not in endpoints:
+            raise UnreachableError("etcd does not answer")
+        store = super().open_etcd(endpoints, identity)
+        if (self.root / "identity").exists():
+            store.identity = self.root / "identity"
+        return store
+
+    def launch(self, *_):
+        return nullcontext(SimpleNamespace(poll=lambda: None, kill=lambda: None))
+
+    async def probe_port(self, address):
+        return None if self.is_cut_off else True
+
+    async def ask(self, nodes, *_):
+        said = {"total": 100, "free": 60, "heard": False}
+        reports = {n.id: said | self.reports.get(n.id, {}) for n in nodes}
+        return {n: "no answer" if n in self.silent else report for n, report in reports.items()}
+
+    @property
+    def changes(self):
+        """The programs that it has run, except those that change nothing, or only a copy."""
+        only_reads = {"--noheadings", "systemd-escape", "is-active", "list-units", "get", "list"}
+        only_reads |= {"findfs", "ro", "umount"}  # A drive is mounted for a look at its files.
+        lines = [line for line in self.commands if only_reads.isdisjoint(line.split())]
+        return [line for line in lines if f"{self.etcd_data}/copy" not in line]
 
 
 class Site:
     """Three hosts with etcd and nodes 1 to 3; host1 also has node 4. This is host3."""
 
-    def __init__(self, sheepctl, root, monkeypatch):
-        self.sheepctl, self.root, self.monkeypatch = sheepctl, root, monkeypatch
-        self.silent, self.programs = set(), []
-        self.words = {"TOKEN": TOKEN, "BLANK": str(root / "sdb"), "USED": str(root / "sdc")}
-        for name, content in (("sdb", b""), ("sdc", b"a database without a file system")):
-            with (root / name).open("wb") as file:
-                file.write(content)
-                file.truncate(64 << 20)
-        (root / "run").mkdir()
+    def __init__(self, sheepctl, monkeypatch):
+        self.sheepctl, self.monkeypatch = sheepctl, monkeypatch
+        self.machine = machine = sheepctl.machine.install()
+        self.root, self.write = machine.root, machine.write
+        used = machine.add_device("sdc", content=b"a database without a file system")
+        self.words = {"BLANK": str(machine.add_device("sdb")), "USED": str(used)}
         # Leases would expire at random, because each run of trio has its own clock.
         sheepctl.server.expire = lambda: None
         sheepctl.good("vdi create accounts 1M --copies 3")
         self.set_map()
 
     def set_map(self, down=(), groups=((1, 2, 3), (4, 2, 3)), hosts=(1, 2, 3, 1)):
-        nodes, self.silent = {}, set(down)
+        nodes, self.machine.silent = {}, set(down)
         for n, host in enumerate(hosts, 1):
             state = NodeState.DOWN if n in down else NodeState.ACTIVE
             nodes[n] = Node(n, state, f"10.0.0.{host}:700{n}", n, f"host{host}", 1.0)
@@ -233,22 +276,42 @@ class Site:
         ]
 
     def enter(self, state):
-        etcd, members = session.Etcd, [State.WORKS] * 3
-
-        def only_the_copy(where):
-            if where != COPY_OF_ETCD.etcd:
-                raise UnreachableError("etcd does not answer")
-            return etcd(where)
-
         if state == "degraded":  # host1 is dead, and so is the drive of host2.
             self.set_map(down=(1, 2, 4), groups=((3,), (2,)))
-            members[0] = State.SILENT
+            self.machine.etcd_states = {"10.0.0.1": State.SILENT}
         elif state == "unreachable":
-            self.monkeypatch.setattr(session, "Etcd", only_the_copy)
-            members = [State.SILENT, State.SILENT, State.WAITS]
-        self.monkeypatch.setattr(etcd_states, "probe", lambda *_: members)
-        is_open = AsyncMock(return_value=True if State.WORKS in members else None)
-        self.monkeypatch.setattr(cluster_restore, "_is_open", is_open)
+            self.machine.is_cut_off = True
+            states = State.SILENT, State.SILENT, State.WAITS
+            self.machine.etcd_states = {f"10.0.0.{n}": each for n, each in enumerate(states, 1)}
+
+    def prepare(self, name, state):
+        """Give a command what it needs to get as far as its plan, in a cluster in this state."""
+        if name == "join":
+            self.invite()
+        elif name != "cluster init":
+            self.set_up_host()
+        if name == "drive encrypt":
+            self.require_encryption()
+        elif name == "cluster restore":
+            self.export()
+        self.enter(state)
+        if name == "metadata release":
+            self.await_adoption()
+
+    def invite(self):
+        """Make a token. The host has its certificate already, so it asks no node for one."""
+        authority, directory = Authority.create("test"), self.root / "token"
+        authority.issue(new_id(Role.NODE), TOKEN, directory, days=1)
+        self.words["TOKEN"] = Token.pack("test", "https://10.0.0.1:2379", directory).encode()
+        authority.issue(new_id(Role.NODE), "host3", self.machine.identity_dir)
+        me = describe(self.machine.identity_dir)
+        self.sheepctl.put(
+            KEYS.identity(me.id), IdentityRecord(me.id, "node", "host3", me.until).encode()
+        )
+
+    def export(self):
+        self.words["EXPORT"] = str(self.root / "export")
+        self.sheepctl.good("metadata export", self.words["EXPORT"])
 
     def await_adoption(self):
         restored = replace(
@@ -256,22 +319,30 @@ class Site:
         )
         self.sheepctl.put(KEYS.map, restored.encoded)
         self.sheepctl.put(KEYS.unadopted, b"1")
-        self.monkeypatch.setattr("sheepctl.commands.metadata.at_stake", AsyncMock(return_value=[]))
+        self.monkeypatch.setattr(release_hold, "at_stake", AsyncMock(return_value=[]))
 
     def require_encryption(self):
-        encryption = AsyncMock(return_value=Encryption(is_required=True))
-        self.monkeypatch.setattr(drive_encrypt, "read_encryption", encryption)
-        self.monkeypatch.setattr(
-            drive_conversion, "find_device", lambda *_, **__: self.root / "sdc"
-        )
-        self.monkeypatch.setattr(drive_conversion, "other_mounts", lambda *_: [])
-        self.monkeypatch.setattr(new_drive, "SMALLEST_BYTES", 0)
+        """Put node 3 on a plain device, in a cluster that has since turned encryption on."""
+        machine = self.machine
+        device = machine.add_device("sdd", 128 << 20)
+        machine.answers[f"wipefs --noheadings --output TYPE,LABEL {device}"] = "ext4 sheepfs"
+        machine.answers["mount -o ro"] = lambda line: self.store_node(line[-1], 3)
+        machine.answers["umount"] = lambda line: (Path(line[-1]) / superblock.NAME).unlink()
+        machine.answers["findfs"] = str(device)
+        machine.write(machine.fstab, f"UUID=1 {machine.first_place} ext4 noatime 0 2\n")
+        machine.write("usr/lib/systemd/system-generators/systemd-cryptsetup-generator")
+        machine.write("sys/module/dm_crypt")
+        machine.mounts = lambda: [
+            Mount(path.parent, 0, "/", "ext4", True) for path in self.root.glob("run/*/*.json")
+        ]
+        give_cluster_key(machine.server, self.root / "identity")
+        self.sheepctl.put(KEYS.setting("encryption"), EncryptionRecord(required=True).encode())
 
     def set_up_host(self):
         member = "ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.3:2379\n"
         self.write("etc/default/etcd", host_etcd.MARK + member)
-        self.write("etc/default/sheepfs", "SHEEPFS_ETCD=10.0.0.3:2379\nSHEEPFS_CLUSTER=test\n")
-        self.write("etc/sheepfs/identity/identity.key")
+        self.write("etc/default/sheepfs", f"SHEEPFS_ETCD={ETCD}\nSHEEPFS_CLUSTER=test\n")
+        Authority.create("test").issue(new_id(Role.NODE), "host3", self.machine.identity_dir)
         self.write("var/lib/etcd/default/member/snap/db")
         self.write("etc/systemd/system/a.wants/sheepfs-storaged@disk1.service")
         self.write("var/lib/etcd/default/member/wal/0.wal")
@@ -279,24 +350,7 @@ class Site:
 
     def store_node(self, name, node):
         content = superblock._encode(superblock.Superblock(CLUSTER, f"u{node}", node)).decode()
-        self.write(f"var/lib/sheepfs/{name}/sheepfs.json", content)
-
-    def write(self, name, text="x"):
-        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.root / name).write_text(text)
-        return self.root / name
-
-    async def ask(self, nodes, *_):
-        said = {"total": 100, "free": 60, "heard": False}
-        return {n.id: "no answer" if n.id in self.silent else dict(said) for n in nodes}
-
-    def run_program(self, line, **_):
-        """Stand in for all programs. No unit is active, and no device has a signature."""
-        only_reads = {"--noheadings", "systemd-escape", "is-active", "list-units", "get"}
-        if only_reads.isdisjoint(line):
-            self.programs.append(" ".join(line))
-        fails = "is-active" in line or line[0] == "etcdctl"
-        return subprocess.CompletedProcess(line, int(fails), "", "")
+        self.write(self.machine.first_place.parent / name / superblock.NAME, content)
 
     def type(self, line):
         return self.sheepctl(
@@ -311,67 +365,28 @@ class Site:
     def state(self):
         paths = (path for path in self.root.rglob("*") if self.root / "run" not in path.parents)
         files = {path: path.is_file() and path.stat().st_mtime_ns for path in paths}
-        return files, self.sheepctl.server.revision, list(self.programs)
-
-
-def move_host_into(root, monkeypatch):
-    """Point all of sheepctl's paths below a directory, and let that pass for a prepared host."""
-    stand_ins = {
-        "check_host": lambda **_: None,
-        "refuse_other_cluster": lambda *_: None,
-        "refuse_expired": lambda _: None,
-        "listens": lambda *_: False,
-        "connections": list,
-        "address_towards": lambda _: "10.0.0.3",
-        "_is_device": lambda path: path.name.startswith("sd"),
-    }
-
-    def moved(value):
-        if type(value) is tuple:
-            return tuple(map(moved, value))
-        is_of_host = str(value).startswith(("/etc/", "/var/lib/", "/run/"))
-        return type(value)(f"{root}{value}") if is_of_host else value
-
-    ours = ("sheepctl.", "sheephost.")
-    for module in [m for name, m in sys.modules.items() if name.startswith(ours)]:
-        for name, value in list(vars(module).items()):
-            if name in stand_ins:
-                monkeypatch.setattr(module, name, stand_ins[name])
-            elif name.isupper() and isinstance(value, str | Path | tuple):
-                monkeypatch.setattr(module, name, moved(value))
+        # The guard's record of unfinished work comes before the first step.
+        stored = self.sheepctl.server.keys
+        records = {key: stored[key].value for key in stored if not key.startswith(RECORDS)}
+        return files, records, self.machine.changes
 
 
 @pytest.fixture
-def site(sheepctl, parser, commands, tmp_path, monkeypatch):
+def machine(tmp_path):
+    return Host3(tmp_path)
+
+
+@pytest.fixture
+def site(sheepctl, machine, parser, monkeypatch):
     async def assess(client):
         found, _ = await client.session.known_map()
         return found, Assessment()
 
-    for name, _ in GUARDED:
-        importlib.import_module(module_of(commands[name]))
-    monkeypatch.setattr("sheepctl.__main__.build_parser", lambda _: parser)
-    site = Site(sheepctl, tmp_path, monkeypatch)
-    move_host_into(tmp_path, monkeypatch)
-    monkeypatch.setattr(host_plan, "HIDDEN", ())
-    monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(socket, "gethostname", lambda: "host3")
-    monkeypatch.setattr(subprocess, "run", site.run_program)
-    monkeypatch.setattr(session.Session, "ask", site.ask)
-    monkeypatch.setattr(type(TCP), "use_identity", lambda *_: None)
-    monkeypatch.setattr(join, "describe", lambda _: SimpleNamespace(role=Role.NODE, is_over=False))
-    monkeypatch.setattr(join, "_certificate", AsyncMock(return_value=None))
+    monkeypatch.setattr("sheepctl.__main__.build_parser", lambda _: parser)  # It takes long.
+    # These stand in for the nodes.
+    monkeypatch.setattr(session.Session, "ask", machine.ask)
     monkeypatch.setattr(cluster_recover, "assess_loss", assess)
-    export = Export(CLUSTER, "test", 0.0, 1, {}, {"etcd": ETCD})
-    monkeypatch.setattr(
-        cluster_restore,
-        "_source",
-        AsyncMock(return_value=(Source(export, None, {}), HostSources(CLUSTER, []))),
-    )
-    voters = [{"peerURLs": [url]} for url in ETCD.split(",")]
-    monkeypatch.setattr(HostEtcd, "list", lambda *_: voters)
-    monkeypatch.setattr(etcd_alone, "trial", lambda *_: nullcontext(COPY_OF_ETCD))
-    monkeypatch.setattr(type(TCP), "connect", AsyncMock(side_effect=UnreachableError("no answer")))
-    return site
+    return Site(sheepctl, monkeypatch)
 
 
 @slow
@@ -380,29 +395,24 @@ def site(sheepctl, parser, commands, tmp_path, monkeypatch):
 def test_a_command_needs_consent_to_what_it_destroys(
     site, commands, monkeypatch, name, rest, state
 ):
-    async def stop_at_the_steps(*_, dry_run=False, **__):
-        if not dry_run:
+    def stop_at_the_steps(self, progress):
+        if progress.stage is Stage.BEGINS:
             raise TerminalError(APPROVED)
 
-    monkeypatch.setattr(guard, "perform", stop_at_the_steps)
-    monkeypatch.setattr(guard, "recorded", lambda *_: nullcontext())
-    monkeypatch.setattr(cluster_recover, "accept_loss", stop_at_the_steps)
-    if name not in ("cluster init", "join"):
-        site.set_up_host()
-    site.enter(state)
-    if name == "metadata release":
-        site.await_adoption()
-    if name == "drive encrypt":
-        site.require_encryption()
+    monkeypatch.setattr(terminal.Terminal, "report", stop_at_the_steps)
+    site.prepare(name, state)
     before, known = site.state(), commands[name]._option_string_actions
     tried = [flags for flags in (FREE, YES, LOSS) if all(flag in known for flag in flags.split())]
     results = {flags: site.type(f"{name} {rest} {flags}") for flags in tried}
-    least = next((flags for flags in tried if APPROVED in results[flags].err), NEVER)
+    passed = [
+        flags for flags, done in results.items() if APPROVED in done.err or NO_STEP in done.out
+    ]
+    least = next(iter(passed), NEVER)
     assert least == GUARDED[name, rest][STATES.index(state)], results
     if "--dry-run" in known:
         dry = site.type(f"{name} {rest} --dry-run")
         assert (dry.code == 0) == (least is not NEVER), dry
-        assert least is NEVER or dry.out.startswith(results[least].out)
+        assert least is NEVER or dry.out.startswith(results[least].out.partition(NO_STEP)[0])
     assert site.state() == before
 
 
@@ -425,7 +435,7 @@ class TestOnOneHost:
     def test_a_reset_erases_nothing_unverified_unless_the_loss_is_accepted(self, site, unverified):
         before = site.state()[0]
         assert "a block has rotted" in site.type("host reset --yes").err
-        assert (site.state()[0], site.programs) == (before, [])
+        assert (site.state()[0], site.machine.changes) == (before, [])
         assert site.type("host reset --yes --accept-loss").code == 0
 
     @pytest.mark.parametrize("line", ["drive remove 3 --yes", "node remove 3 --yes"])
@@ -440,33 +450,29 @@ class TestOnOneHost:
         if has_failed:
             site.sheepctl.put(KEYS.wish(3), NodeWish(3, failure="EIO", failure_of=3).encode())
         else:
-            (host_plan.DISK / superblock.NAME).unlink()
+            (site.machine.first_place / superblock.NAME).unlink()
         assert "[1/1] remove node 3" in site.type("node remove 3 --dry-run").out
         assert "] remove node 3" in site.type("drive remove 3 --dry-run").out.split("[1/")[1][:20]
 
     def test_a_removed_nodes_drive_is_not_used_again_unverified(self, site, unverified):
         site.store_node("disk2", 5)
         site.sheepctl.put(KEYS.wish(5), NodeWish(5, removed=True).encode())
-        place = host_plan.DISK.with_name("disk2")
+        place = site.machine.first_place.with_name("disk2")
         assert "a block has rotted" in site.type(f"drive add {place} --yes").err
         assert host_plan.has_node(place)
 
     @pytest.mark.parametrize("line", ["drive add DISK2", "drive remove 3", "host reset"])
     def test_known_damage_keeps_a_drive_although_no_copy_is_lacking(self, site, monkeypatch, line):
-        async def ask(_session, nodes, *_):
-            said = await site.ask(nodes)
-            return {**said, 1: {**said[1], "unrepaired_blocks": 2}}
-
-        monkeypatch.setattr(session.Session, "ask", ask)
-        monkeypatch.setattr("sheephost.plan.proof.SETTLE_S", 0)
+        site.machine.reports[1] = {"unrepaired_blocks": 2}
+        monkeypatch.setattr(trio, "run", run_without_waiting)
         site.set_map(down=(3,), groups=((1, 2, 4),))
         site.store_node("disk2", 5)
         site.sheepctl.put(KEYS.wish(5), NodeWish(5, removed=True).encode())
-        place = host_plan.DISK.with_name("disk2")
+        place = site.machine.first_place.with_name("disk2")
         said = site.type(f"{line.replace('DISK2', str(place))} --yes").err
         assert "a rescue may need it: 2 corrupt blocks" in said
         assert host_plan.has_node(place)
-        assert host_plan.has_node(host_plan.DISK)
+        assert host_plan.has_node(site.machine.first_place)
 
     def test_a_host_does_not_release_a_stopped_drive_unverified(self, site):
         site.set_map(down=(3,), groups=((1, 2, 4),))
@@ -497,7 +503,7 @@ class TestOnOneHost:
     def test_the_removal_of_a_host_ends_its_unfinished_work(self, site, monkeypatch):
         site.enter("degraded")
         site.sheepctl.put(f"{KEYS.work}leave/host1", WorkRecord("host1", command="leave").encode())
-        monkeypatch.setattr(guard, "perform", AsyncMock())
+        monkeypatch.setattr(host_remove, "remove", AsyncMock())  # It would wait for a leader.
         assert site.type("host remove host1 --yes").code == 0
         assert site.unfinished() == []
 
@@ -506,13 +512,13 @@ class TestOnOneHost:
         own = site.write(f"{exports}/000001-20270101T000000Z.json")
         kept = [site.write("var/lib/sheepfs/disk1/iso/debian.iso"), site.write(f"{exports}/mine")]
         assert "are kept: iso" in site.type("host reset --yes").out
-        assert not any((own.exists(), host_plan.has_node(host_plan.DISK)))
+        assert not any((own.exists(), host_plan.has_node(site.machine.first_place)))
         assert all(path.exists() for path in kept)
 
     def test_a_reset_counts_no_copy_on_a_node_that_has_just_died(self, site):
-        site.silent = {1, 2}
+        site.machine.silent = {1, 2}
         assert "ONLY COPY of data of accounts.raw" in site.type("host reset --yes").out
-        assert host_plan.has_node(host_plan.DISK)
+        assert host_plan.has_node(site.machine.first_place)
 
     def test_a_member_that_differs_is_no_copy_of_the_metadata(self, site):
         members = site.sheepctl.server.members
@@ -530,19 +536,23 @@ class TestOnOneHost:
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
         monkeypatch.setattr("builtins.input", lambda _: "no")
         assert "nothing was changed" in site.type("drive add BLANK").err
-        assert site.programs == []
+        assert site.machine.changes == []
 
-    def test_hosts_that_are_reset_at_once_keep_the_data(self, site, monkeypatch):
+    def test_hosts_that_are_reset_at_once_keep_the_data(self, site):
         def others_stop_too(_):
-            site.silent = {1, 2, 3, 4}
-            return True
+            site.machine.silent = {1, 2, 3, 4}
 
-        monkeypatch.setattr(host_plan, "is_running", others_stop_too)
+        site.machine.answers["systemctl is-active"] = others_stop_too
         assert "nothing was erased" in site.type("host reset --yes").err
-        assert [line.split()[1] for line in site.programs] == ["stop", "start"]
+        assert [line.split()[1] for line in site.machine.changes] == ["stop", "start"]
 
     def test_a_yes_does_not_cover_what_has_failed_since_the_question(self, site, monkeypatch):
-        monkeypatch.setattr(guard, "confirm", lambda *_: site.silent.update({1, 2}))
+        def answer_late(_):
+            site.machine.silent = {1, 2}
+            return "yes"
+
+        monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+        monkeypatch.setattr("builtins.input", answer_late)
         before = site.state()
         assert "more is at stake now" in site.type("host reset").err
         assert site.state() == before
@@ -552,9 +562,9 @@ class TestOnOneHost:
             (site.root / "etc/default" / name).unlink()
         next(site.root.rglob("*@disk1.service")).unlink()
         assert "--accept-loss" in site.type("host reset --yes").err
-        (host_plan.DISK / node_files.RELEASED).touch()
+        (site.machine.first_place / node_files.RELEASED).touch()
         assert site.type("host reset --yes").code == 0
-        assert not host_plan.DISK.exists()
+        assert not site.machine.first_place.exists()
 
     def test_a_plan_says_what_the_cluster_survives(self, site):
         said = site.type("leave --dry-run").out
@@ -573,17 +583,17 @@ class TestOnOneHost:
     def test_another_nodes_drive_is_no_replacement_unless_it_was_added_as_one(self, site):
         site.set_map(hosts=(1, 2, 3, 1, 3))
         site.store_node("disk2", 5)
-        line = f"drive replace 3 {host_plan.DISK.with_name('disk2')} --dry-run"
+        line = f"drive replace 3 {site.machine.first_place.with_name('disk2')} --dry-run"
         assert "is already node 5" in site.type(line).err
         site.write("etc/default/sheepfs-storaged-disk2", "# This drive replaces node 3.\n")
         assert site.type(line).code == 0
 
     @pytest.mark.parametrize("ending", [TerminalError, KeyboardInterrupt])
-    def test_a_failed_addition_is_undone(self, site, monkeypatch, ending):
+    def test_a_failed_addition_is_undone(self, site, ending):
         def start(*_):
             raise ending("it does not start")
 
-        monkeypatch.setattr(host_plan, "_start_daemon", start)
+        site.machine.answers["systemctl enable"] = start
         (drive := site.root / "second").mkdir()
         files, *_ = site.state()
         assert site.type(f"drive add {drive}").code != 0
