@@ -13,7 +13,7 @@ from sheepctl.__main__ import main
 from sheepctl.output import read_secret
 from sheepfs.runtime import service
 from sheepfs.runtime.host_settings import SETTINGS, read_file
-from sheephost.plan.steps import without_settings
+from sheephost.machine.config_files import without_settings
 
 VALID = """\
 \ufeffSHEEPFS_ETCD=127.0.0.1:1   # Anna's etcd

@@ -15,10 +15,9 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.records import SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import Authority
-from sheepfs.identity.credentials import Identity, describe
+from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE, replace
 from sheepfs.identity.private_key import make_key
-from sheepfs.net.transport import TCP
 from sheephost.system.enrollment import read_key, refuse_expired, renew
 
 OURS, ID, DAY_S = Authority.create("ours"), "node-00000001", 86400
@@ -35,9 +34,9 @@ BAD = [
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
+def host(tmp_path, machine):
     OURS.issue(ID, "host", tmp_path, days=10, addresses=["10.0.0.1"])
-    monkeypatch.setattr(TCP, "identity", Identity(tmp_path))
+    machine.use_identity(tmp_path)
     return tmp_path
 
 
@@ -69,40 +68,40 @@ class Signers:
 
 
 @pytest.mark.parametrize("bad", BAD)
-async def test_a_bad_certificate_replaces_nothing_and_the_next_signer_is_asked(host, bad):
+async def test_a_bad_certificate_replaces_nothing_and_the_next_signer_is_asked(machine, host, bad):
     before = describe(host)
     with pytest.raises(TerminalError, match="node 1 sent a bad one"):
-        await renew(Signers(host, bad, tell_time=False), host)
+        await renew(machine, Signers(host, bad, tell_time=False), host)
     assert describe(host) == before
-    assert await renew(Signers(host, bad, {}, tell_time=False), host)
+    assert await renew(machine, Signers(host, bad, {}, tell_time=False), host)
     assert round((describe(host).until - before.until) / DAY_S) == 355
 
 
-async def test_signers_with_right_clocks_come_first(host):
-    await renew(Signers(host, {"days": -30}, {}, {}), host)
+async def test_signers_with_right_clocks_come_first(machine, host):
+    await renew(machine, Signers(host, {"days": -30}, {}, {}), host)
     assert round((describe(host).until - time.time()) / DAY_S) == 365
 
 
-async def test_a_host_does_not_renew_at_a_signer_that_shares_its_wrong_clock(host):
+async def test_a_host_does_not_renew_at_a_signer_that_shares_its_wrong_clock(machine, host):
     with pytest.raises(TerminalError, match=r"this host's clock is .* ahead"):
-        await renew(Signers(host, {}, {"days": -30}, {"days": -30}), host)
+        await renew(machine, Signers(host, {}, {"days": -30}, {"days": -30}), host)
 
 
-def test_a_running_program_keeps_its_good_certificate(host):
-    before = TCP.identity.client()
+def test_a_running_program_keeps_its_good_certificate(machine, host):
+    before = machine.identity.client()
     replace(host / CERTIFICATE, signed(host, days=30))
-    assert TCP.identity.client() is before
+    assert machine.identity.client() is before
 
 
-def test_only_its_own_authority_mends_a_certificate_of_the_future(host):
+def test_only_its_own_authority_mends_a_certificate_of_the_future(machine, host):
     replace(host / CERTIFICATE, signed(host, days=30))
     OURS.save(host / "ours")
     Authority.create("other").save(host / "other")
-    assert main(["identity", "renew", str(host), "--authority", str(host / "other")])
+    assert main(["identity", "renew", str(host), "--authority", str(host / "other")], machine)
     with pytest.raises(TerminalError, match="not valid yet"):
-        refuse_expired(host)
-    assert not main(["identity", "renew", str(host), "--authority", str(host / "ours")])
-    refuse_expired(host)
+        refuse_expired(machine, host)
+    assert not main(["identity", "renew", str(host), "--authority", str(host / "ours")], machine)
+    refuse_expired(machine, host)
 
 
 @pytest.mark.parametrize(("days", "side"), [(2.5, "ahead"), (-2.5, "behind")])

@@ -47,11 +47,11 @@ WRONG = {
         ("identity issue admin bob --authority d", "authority.crt"),
     ],
 )
-def test_a_wrong_file_gets_one_short_line(kind, line, file, tmp_path, monkeypatch, capsys):
+def test_a_wrong_file_gets_one_short_line(kind, line, file, machine, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "d").mkdir()
     WRONG[kind](tmp_path / "d" / file)
-    assert main(line.split()) in (1, 2)
+    assert main(line.split(), machine) in (1, 2)
     (said,) = capsys.readouterr().err.splitlines()
     assert said.startswith("sheepctl: d")
     assert said.isprintable()
@@ -74,9 +74,9 @@ async def test_an_export_that_went_through_other_tools_is_read(change, tmp_path)
     assert await read_export(str(tmp_path / "export")) == EXPORT
 
 
-def test_a_compressed_export_is_recognised(tmp_path, capsys):
+def test_a_compressed_export_is_recognised(machine, tmp_path, capsys):
     (tmp_path / "export").write_bytes(gzip.compress(EXPORT.encode()))
-    assert main(["metadata", "import", str(tmp_path / "export")]) == 1
+    assert main(["metadata", "import", str(tmp_path / "export")], machine) == 1
     assert "unpack it first" in capsys.readouterr().err
 
 

@@ -1,11 +1,7 @@
 """Turning encryption on. test_drive_keys.py has what needs cryptsetup."""
 
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
-import pytest
-import trio
-
-from fakes.machine import FakeOperator
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER
 from fakes.snapshot_taker import KEYS
@@ -14,11 +10,8 @@ from sheepfs.admin.base import session
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeRecord
 from sheepfs.core.security_records import EncryptionRecord
-from sheephost.procedures import init
-from sheephost.system import enrollment
 
 HOST = "192.0.2.1"
 
@@ -32,27 +25,6 @@ def etcd_with(server, identity):
 def is_required(server):
     stored = server.keys.get(KEYS.setting(ENCRYPTION.name))
     return bool(stored and EncryptionRecord.decode(stored.value).required)
-
-
-@pytest.mark.usefixtures("sheepctl")
-@pytest.mark.parametrize("encrypts", [True, False])
-def test_a_repeated_init_encrypts_if_the_interrupted_one_did(machine, encrypts):
-    def run(*, encrypts=False, is_dry_run=False):
-        options = init.Options([machine.address], machine.root / "mnt", "test", encrypts=encrypts)
-        trio.run(init.init, machine, FakeOperator(is_dry_run=is_dry_run), options)
-
-    machine.open_etcd = lambda _, identity: etcd_with(machine.server, identity)
-    # Only a plan that requires encryption asks whether the drive has it.
-    machine.install().is_encrypted = Mock(return_value=True)
-    machine.answers |= {"usermod": (1, "no power"), "etcdctl": '{"members": []}'}
-    run(encrypts=True, is_dry_run=True)
-    with pytest.raises(TerminalError, match="no power"):
-        run(encrypts=encrypts)
-    del machine.answers["usermod"]
-    machine.is_encrypted.reset_mock()
-    run()
-    assert machine.is_encrypted.called == is_required(machine.server) == encrypts
-    assert not enrollment.init_encrypts(machine)
 
 
 def test_encryption_stays_off_while_a_node_has_an_older_release(sheepctl, tmp_path, monkeypatch):

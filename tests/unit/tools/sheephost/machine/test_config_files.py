@@ -36,46 +36,54 @@ def attributes(path):
 
 
 @pytest.fixture
-def file(tmp_path, monkeypatch):
+def file(tmp_path, machine):
+    """A private file, which is each of the machine's files of the administrator."""
     path = tmp_path / "file"
     path.write_text("secret\n")
     path.chmod(0o600)
-    monkeypatch.setattr(crypttab, "CRYPTTAB", path)
-    monkeypatch.setattr(host_etcd, "SETTINGS", path)
-    monkeypatch.setattr(host_plan, "FSTAB", path)
-    monkeypatch.setattr(host_plan, "SETTINGS_FILE", str(path))
-    monkeypatch.setattr(host_plan, "run", lambda *_: "")
+    machine.crypttab = machine.etcd_settings = machine.fstab = machine.settings_file = path
     return path
 
 
 @pytest.mark.parametrize("theirs", THEIRS.values(), ids=THEIRS)
-def test_other_lines_stay_byte_for_byte(file, theirs):
+def test_other_lines_stay_byte_for_byte(machine, file, theirs):
     file.write_bytes(theirs)
-    crypttab.add("ours", "1234", Path("/key"))
-    assert crypttab.line_of("1234") == ("ours", Path("/key"))
-    crypttab.remove("ours")
+    crypttab.add(machine, "ours", "1234", Path("/key"))
+    assert crypttab.line_of(machine, "1234") == ("ours", Path("/key"))
+    crypttab.remove(machine, "ours")
     assert file.read_bytes() == theirs
     file.write_bytes(theirs + b"UUID=1 /place ext4\n" + theirs)
-    host_plan.unlist(Path("/place"))
+    host_plan.unlist(machine, Path("/place"))
     assert file.read_bytes() == theirs * 2
     file.write_bytes(theirs)
-    host_plan.change_settings({"A": "1"})
+    host_plan.change_settings(machine, {"A": "1"})
     assert file.read_bytes() == theirs + b"A=1\n"
     assert read_file(file).checked()["A"] == "1"
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_etcds_file_is_as_before_once_the_member_has_ended(file, monkeypatch, tmp_path):
-    monkeypatch.setattr(host_etcd, "run", lambda *_: "")
-    monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
-    monkeypatch.setattr(host_etcd, "UNITS", [tmp_path])
-    monkeypatch.setattr(host_etcd.HostEtcd, "list", lambda *_: [])
+def test_etcds_file_is_as_before_once_the_member_has_ended(machine, file, tmp_path):
+    machine.answers["etcdctl"] = '{"members": []}'
     file.write_bytes(theirs := b"# Ger\xe4te\r\n# ETCD_NAME=x\nGOMAXPROCS=2\n")
-    host_etcd.HostEtcd("10.0.0.1", tmp_path).begin()
+    host_etcd.HostEtcd(machine, "10.0.0.1", tmp_path).begin()
     assert file.read_bytes().startswith(theirs)
-    assert host_etcd.HostEtcd.here(tmp_path).address == "10.0.0.1"
-    host_etcd.HostEtcd.end()
+    assert host_etcd.member_here(machine, tmp_path).address == "10.0.0.1"
+    host_etcd.end(machine)
     assert file.read_bytes() == theirs
+
+
+def test_settings_are_changed_and_all_else_stays() -> None:
+    text = "# ours\nSHEEPFS_ETCD=a:1\nMOUNT_OPTIONS=-v\nSHEEPFS_ETCD=b:1"
+    assert with_settings(text, {"SHEEPFS_ETCD": "c:1", "SHEEPFS_CLUSTER": "x"}) == (
+        "# ours\nSHEEPFS_ETCD=c:1\nMOUNT_OPTIONS=-v\nSHEEPFS_CLUSTER=x\n"
+    )
+    assert with_settings("", {"A": "1"}) == "A=1\n"
+
+
+def test_who_leaves_takes_only_his_own_settings_along() -> None:
+    text = "# ours\nSHEEPFS_ETCD=a:1\nMOUNT_OPTIONS=-v\n#SHEEPFS_ETCD=c:1"
+    left = "# ours\nMOUNT_OPTIONS=-v\n#SHEEPFS_ETCD=c:1"
+    assert without_settings(text, ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER")) == left
 
 
 def test_a_setting_never_becomes_part_of_another_line():

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import subprocess
 from argparse import Namespace
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
+from fakes.machine import FakeMachine
+from fakes.sheepctl_bench import CLUSTER
+from fakes.snapshot_taker import KEYS, put
 from harness.paths import REPOSITORY
-from sheepctl.commands import join as join_command
-from sheepctl.commands import metadata_members
+from sheepfs.admin.base.session import Address
 from sheepfs.admin.nodes import host_states
-from sheepfs.core.errors import TerminalError
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.etcd_probe import State
 from sheephost.drives.drive_sealing import Encryption
+from sheephost.procedures import etcd_members, join
 from sheephost.restore.etcd_states import Members
 from sheephost.system import host_etcd
 from sheephost.system.host_etcd import MARK, HostEtcd
@@ -29,56 +31,63 @@ POSTINST = REPOSITORY / "tools/packaging/debian/sheepfs.postinst"
 FOUNDING = "ETCD_INITIAL_CLUSTER=a=https://h1:2380\nETCD_INITIAL_CLUSTER_STATE=new\nETCD_NAME=a\n"
 
 
-class Host:
-    """Stands for `systemctl` and `etcdctl` on h1."""
+class Host(FakeMachine):
+    """h1, with a `systemctl` and an `etcdctl` that keep track of etcd's members.
 
-    def __init__(self):
-        self.members = {1, 2, 3}
-        self.learners = set()
-        self.started_with = []
-        self.failing = None
+    Attributes:
+        started_with: etcd's settings at each of its starts.
+        failing: a line, without its options, that fails.
+        dead: the hosts whose etcd does not answer.
+        changes: each line, without its options, that is not a mere question.
+        names: by id, those of the members that have started.
+    """
+
+    def __init__(self, root):
+        super().__init__(root, address="h1")
+        self.members, self.learners, self.names = {1, 2, 3}, set(), {}
+        self.started_with, self.changes = [], []
+        self.failing, self.dead = None, ()
         self.versions = {"h1": "3.4.23", "h2": "3.4.23", "h3": "3.4.23"}
 
     def run(self, *command, **_):
         line = " ".join(word for word in map(str, command) if not word.startswith("--"))
+        asked = command[1].split("//")[1].split(":")[0] if command[0] == "etcdctl" else ""
         if line == "systemctl start etcd":
-            self.started_with.append(host_etcd.SETTINGS.read_text())
-        if line == self.failing:
+            self.started_with.append(self.etcd_settings.read_text())
+        if line == self.failing or asked in self.dead:
             raise TerminalError(line)
-        if line.startswith("etcdctl member remove"):
-            self.members.remove(int(command[-1]))
         if line == "etcd":
             return f"etcd Version: {self.versions['h1']}\nGo Version: go1.19.8\n"
         if line == "etcdctl endpoint status":
-            if version := self.versions.get(command[1].split("//")[1].split(":")[0]):
+            if version := self.versions.get(asked):
                 return json.dumps([{"Status": {"version": version}}])
             raise TerminalError("no answer")
+        if line == "etcdctl member list":
+            return json.dumps({"members": [self._entry(n) for n in self.members]})
+        self.changes.append(line)
+        if line.startswith("etcdctl member remove"):
+            self.members.remove(int(command[-1]))
         if command[0] == "mv":
             os.rename(*command[-2:])
-        members = [
-            {"ID": n, "peerURLs": [f"https://h{n}:2380"], "isLearner": n in self.learners}
-            for n in self.members
-        ]
-        return json.dumps({"members": members})
+        return ""
+
+    def _entry(self, n):
+        entry = {"ID": n, "peerURLs": [f"https://h{n}:2380"], "isLearner": n in self.learners}
+        return {**entry, "name": self.names[n]} if n in self.names else entry
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
-    host = Host()
-    (tmp_path / "etc/default").mkdir(parents=True)
-    monkeypatch.setattr(host_etcd, "run", host.run)
-    monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etc/default/etcd")
-    monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
-    return host
+def host(tmp_path):
+    return Host(tmp_path).install()
 
 
-def make_member(*files):
-    host_etcd.SETTINGS.write_text(f"{MARK}ETCD_QUOTA_BACKEND_BYTES=9\n")
+def make_member(host, *files):
+    host.etcd_settings.write_text(f"{MARK}ETCD_QUOTA_BACKEND_BYTES=9\n")
     for name in files:
-        path = host_etcd.DATA / "member" / name
+        path = host.etcd_data / "member" / name
         path.parent.mkdir(parents=True)
         path.touch()
-    return HostEtcd("h1", Path("identity"))
+    return HostEtcd(host, "h1", Path("identity"))
 
 
 def seen_from_h1(states):
@@ -89,10 +98,10 @@ def test_the_settings_found_an_etcd_only_once_and_never_the_same(host, tmp_path)
     for failing in (None, "systemctl start etcd"):
         host.failing = failing
         with suppress(TerminalError):
-            HostEtcd("h1", tmp_path).begin()
+            HostEtcd(host, "h1", tmp_path).begin()
         assert "STATE=new" in host.started_with[-1]
-        assert "STATE=existing" in host_etcd.SETTINGS.read_text()
-        assert "ETCD_INITIAL_CLUSTER=" not in host_etcd.SETTINGS.read_text()
+        assert "STATE=existing" in host.etcd_settings.read_text()
+        assert "ETCD_INITIAL_CLUSTER=" not in host.etcd_settings.read_text()
     assert (
         len({line for text in host.started_with for line in text.split() if "TOKEN" in line}) == 2
     )
@@ -104,29 +113,29 @@ def test_the_settings_found_an_etcd_only_once_and_never_the_same(host, tmp_path)
     ids=["ours", "tuned", "the operator's"],
 )
 def test_the_package_mends_the_settings_as_sheepctl_does(host, tmp_path, text):
-    host_etcd.SETTINGS.write_text(text)
-    HostEtcd.settle()
-    mended = host_etcd.SETTINGS.read_text()
+    host.etcd_settings.write_text(text)
+    host_etcd.settle(host)
+    mended = host.etcd_settings.read_text()
     assert ("STATE=new" in mended) == (MARK not in text)
     assert mended.count("SNAPSHOT_COUNT") == text.count(MARK)
-    host_etcd.SETTINGS.write_text(text)
+    host.etcd_settings.write_text(text)
     (tmp_path / "py3compile").symlink_to("/bin/true")
     environment = {"DPKG_ROOT": str(tmp_path), "PATH": f"{tmp_path}:{os.defpath}"}
     for _ in range(2):
         subprocess.run(["sh", POSTINST, "configure"], env=environment, check=True)
-        assert host_etcd.SETTINGS.read_text() == mended
+        assert host.etcd_settings.read_text() == mended
 
 
 def test_join_replaces_a_member_without_a_log_once_the_others_have_a_majority(host):
-    member = make_member("snap/db")
+    member = make_member(host, "snap/db")
     host.failing = "etcdctl get /sheepfs/"
     with pytest.raises(TerminalError, match="does not work on the other hosts"):
         member.join(["h2", "h3"])
-    assert (host_etcd.DATA / "member").exists()
+    assert (host.etcd_data / "member").exists()
     host.failing = None
     member.join(["h2", "h3"])
     assert 1 not in host.members
-    assert (host_etcd.DATA / "former-1/snap/db").exists()
+    assert (host.etcd_data / "former-1/snap/db").exists()
     assert "QUOTA_BACKEND_BYTES=9" in host.started_with[0]
 
 
@@ -135,11 +144,11 @@ def test_an_older_etcd_is_refused_before_anything_changes(host, third):
     host.versions |= {"h2": "3.5.16", "h3": third}
     refusal = r"has etcd 3\.4.* version 3\.5.* upgrade"
     with pytest.raises(TerminalError, match=refusal):
-        HostEtcd("h1", Path("identity")).join(["h2"])
-    member = make_member("snap/db", "wal/0.wal")
+        HostEtcd(host, "h1", Path("identity")).join(["h2"])
+    member = make_member(host, "snap/db", "wal/0.wal")
     with pytest.raises(TerminalError, match=refusal):
         member.retire(["h2"])
-    assert (host.members, host.started_with, member.has_data()) == ({1, 2, 3}, [], True)
+    assert (host.members, host.started_with, host_etcd.has_data(host)) == ({1, 2, 3}, [], True)
     host.versions["h3"] = "3.4.30"
     member.check_version(["h2"])
 
@@ -147,18 +156,18 @@ def test_an_older_etcd_is_refused_before_anything_changes(host, third):
 def test_a_new_member_that_does_not_start_is_not_told_to_rejoin(host):
     host.failing = "systemctl start etcd"
     with pytest.raises(TerminalError) as raised:
-        make_member("snap/db").join(["h2"])
+        make_member(host, "snap/db").join(["h2"])
     assert "rejoin" not in str(raised.value.__notes__)
 
 
 def test_join_keeps_a_member_unless_the_others_do_not_know_it(host):
-    member = make_member("snap/db", "wal/0.wal")
+    member = make_member(host, "snap/db", "wal/0.wal")
     member.join(["h2", "h3"])
-    assert member.has_data()
+    assert host_etcd.has_data(host)
     assert not host.started_with
     host.members.remove(1)
     member.join(["h2", "h3"])
-    assert not member.has_data()
+    assert not host_etcd.has_data(host)
 
 
 @pytest.mark.parametrize(
@@ -196,41 +205,85 @@ def test_a_member_that_differs_does_not_let_an_intact_one_stop():
     assert not host_states.etcd_without(members, host_states.Host("h1", "h1"))
 
 
-async def test_the_first_of_two_lost_members_makes_way_for_the_second(host, monkeypatch):
-    async def look(*_):
-        return seen_from_h1("STOPPED STOPPED WORKS WORKS WORKS")
-
+async def test_the_first_of_two_lost_members_makes_way_for_the_second(host):
     host.members = {1, 2, 3, 4, 5}
-    monkeypatch.setattr(metadata_members, "look_at_members", look)
-    monkeypatch.setattr(metadata_members, "open_session", nullcontext)
-    no_drives = AsyncMock(side_effect=lambda plan, _: plan)
-    monkeypatch.setattr(metadata_members.other_side, "with_drives", no_drives)
-    where = Namespace(etcd="https://h1:2379", cluster="default")
-    remove, join, _ = (await metadata_members._plan_rejoin(where, make_member())).steps
+    host.etcd_states = {"h1": State.STOPPED, "h2": State.STOPPED}
+    await put(host.server.client(), KEYS.config, ClusterConfig(CLUSTER).encode())
+    where = Address(host_etcd.endpoints(["h1", "h2", "h3", "h4", "h5"]), "test")
+    remove, start, _ = (await etcd_members._plan_rejoin(host, where, make_member(host))).steps
     remove.do()
     with pytest.raises(TerminalError, match="while the one on h2 is down"):
-        join.do()
+        start.do()
     assert host.members == {2, 3, 4, 5}
 
 
 async def test_a_join_at_a_new_address_sets_the_data_aside_and_says_so(host):
-    make_member("snap/db", "wal/0.wal")
-    host_etcd.SETTINGS.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
-    (host_etcd.DATA / "former-1").mkdir()
+    make_member(host, "snap/db", "wal/0.wal")
+    host.etcd_settings.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
+    (host.etcd_data / "former-1").mkdir()
     no_drive = Namespace(keeps_data=False)
-    plan = await join_command._plan_join(None, no_drive, None, "h9", Encryption())
+    plan = await join._plan_join(host, None, no_drive, None, "h9", Encryption())
     assert "former-2" in plan.notes[0]
-    HostEtcd("h9", Path("identity")).join(["h2", "h3"])
+    HostEtcd(host, "h9", Path("identity")).join(["h2", "h3"])
     assert host.members == {2, 3}
-    assert sorted(os.listdir(host_etcd.DATA)) == ["former-1", "former-2"]
-    assert (host_etcd.DATA / "former-2/snap/db").exists()
+    assert sorted(os.listdir(host.etcd_data)) == ["former-1", "former-2"]
+    assert (host.etcd_data / "former-2/snap/db").exists()
 
 
-def test_join_removes_only_another_hosts_learner_that_does_not_start(host, monkeypatch):
+def test_join_removes_only_another_hosts_learner_that_does_not_start(host):
     """h3 has given up. h4 starts while h1 waits, and then h5 begins to join."""
     host.members, host.learners = {1, 2, 3, 4}, {1, 3, 4, 5}
-    clock = Namespace(monotonic=itertools.count().__next__, sleep=lambda _: host.members.add(5))
-    monkeypatch.setattr(host_etcd, "time", clock)
-    monkeypatch.setattr(host_etcd, "listens", lambda name, _: name == "h4" and 5 in host.members)
-    HostEtcd("h1", Path("identity")).join(["h2"])
+
+    def sleep(seconds):
+        host.now += seconds
+        host.members.add(5)
+        host.listeners.add(("h4", 2380))
+
+    host.sleep = sleep
+    HostEtcd(host, "h1", Path("identity")).join(["h2"])
     assert host.members == {1, 2, 4, 5}
+
+
+def test_a_second_host_of_the_same_name_is_told_so(host):
+    host.names[2] = host.name()
+    with pytest.raises(UsageError, match="hostnamectl set-hostname"):
+        HostEtcd(host, "h4", Path("identity")).join(["h2"])
+    assert not host.changes
+
+
+def test_a_member_that_leaves_is_forgotten_by_the_others_before_it_ends(host):
+    assert host_etcd.member_here(host, Path("identity")) is None
+    host.etcd_settings.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
+    (host.etcd_data / "member").mkdir(parents=True)
+    member = host_etcd.member_here(host, Path("identity"))
+    member.leave(["h2", "h3"])
+    assert host.changes == ["etcdctl member remove 1", "systemctl disable etcd"]
+    assert [*host.etcd_data.parent.iterdir(), *host.settings_dir.iterdir()] == []
+    member.leave(["h2", "h3"])
+    assert host.members == {2, 3}, "again is fine"
+
+
+def test_a_host_with_another_address_sets_its_data_aside_only_once_the_others_agree(host):
+    host.etcd_settings.write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://h1:2379\n")
+    (data := host.etcd_data / "member").mkdir(parents=True)
+    moved, others = HostEtcd(host, "h11", Path("identity")), ["h2", "h3"]
+    host.dead = others
+    with pytest.raises(TerminalError):
+        moved.join(others, "h1")
+    assert data.exists()
+    assert not host.changes
+    host.dead = ()
+    moved.join(others, "h1")
+    assert host.members == {2, 3}
+    assert f"mv {data} {host.etcd_data}/former-1" in host.changes
+    assert "ETCD_LISTEN_PEER_URLS=https://h11:2380" in host.etcd_settings.read_text()
+
+
+def test_an_heir_sends_away_only_who_is_dead(host):
+    host.names = {n: f"host{n}" for n in host.members}
+    heir = HostEtcd(host, "h4", Path("identity"))
+    heir.remove_dead(["h2", "h3"], {"h4", "h1"})
+    assert host.members == {1, 2, 3}
+    host.dead = ("h1",)
+    heir.remove_dead(["h2", "h3"], {"h4", "h1"})
+    assert host.members == {2, 3}
