@@ -44,10 +44,9 @@ async def install_units(
         _check_usable(machine, programs)
     place = directory or machine.local_units
     files = [place / unit.name for unit in sorted(_SOURCE.glob("sheepfs[-.]*"))]
-    steps = [Step(f"write the units to {place}", partial(_write_units, files, programs))]
-    if directory is None:
-        steps += _systemd_steps(machine)
-    await run_plan(operator, Plan(steps))
+    write_units = Step(f"write the units to {place}", partial(_write_units, files, programs))
+    plan = Plan([write_units] if directory else list(_for_systemd(machine, write_units)))
+    await run_plan(operator, plan)
     return Installed(place, files)
 
 
@@ -56,15 +55,22 @@ def _write_units(files: Sequence[Path], programs: Path) -> None:
         write(file, (_SOURCE / file.name).read_text().replace(_PROGRAMS_IN_SOURCE, str(programs)))
 
 
-def _systemd_steps(machine: Machine) -> Iterator[Step]:
-    systemctl = partial(machine.run, "systemctl")
-    if host_etcd.is_ours(machine):
+def _for_systemd(machine: Machine, write_units: Step) -> Iterator[Step]:
+    systemctl, is_member = partial(machine.run, "systemctl"), host_etcd.is_ours(machine)
+    # Exports are turned on only when their timer is new, because the operator may turn them off.
+    # The reminder tells the next attempt that a timer which is already written is still new.
+    reminder = machine.local_units / f".{EXPORT}.to-enable"
+    starts_exports = is_member and (reminder.exists() or not reminder.with_name(EXPORT).exists())
+    if starts_exports:
+        yield Step("note that the exports are to start", partial(write, reminder, ""))
+    yield write_units
+    if is_member:
         yield Step("etcd's wait for the network at boot", partial(host_etcd.add_drop_in, machine))
         yield Step("keep etcd from starting without data", partial(host_etcd.settle, machine))
     yield Step("reload systemd", partial(systemctl, "daemon-reload"))
-    # Only once: the operator may turn them off.
-    if host_etcd.is_ours(machine) and not (machine.local_units / EXPORT).exists():
+    if starts_exports:
         yield Step("hourly metadata exports", partial(systemctl, "enable", "--now", EXPORT))
+        yield Step("note that the exports have started", reminder.unlink)
     elif (machine.local_units / "timers.target.wants" / EXPORT).is_symlink():
         # The timer starts it only when the timer itself starts.
         yield Step(f"restart {FOLLOW}", partial(systemctl, "restart", "--no-block", FOLLOW))

@@ -27,6 +27,15 @@ def test_only_an_etcd_of_ours_gets_the_drop_in(machine, is_member):
     assert machine.commands[-1] == "systemctl daemon-reload", "exports are turned on only once"
 
 
+def test_the_attempt_after_a_failed_one_still_turns_the_exports_on(machine):
+    machine.write(machine.etcd_settings, host_etcd.MARK)
+    machine.answers["systemctl daemon-reload"] = 1, "no answer"
+    assert main(["units"], machine) == 1
+    machine.answers.clear()
+    assert main(["units"], machine) == 0
+    assert machine.commands[-1] == "systemctl enable --now sheepfs-export.timer"
+
+
 def test_daemons_mount_and_etcd_get_a_slice_beside_those_of_the_vms(machine):
     machine.write(machine.etcd_settings, host_etcd.MARK)
     assert main(["units"], machine) == 0
