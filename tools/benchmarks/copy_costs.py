@@ -5,6 +5,7 @@ As a program, this is `sheepctl` on a host whose drives are those of a local clu
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from benchmarks.machine_counters import peak_mib, processor_s
 from sheepctl.__main__ import main as sheepctl
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.admin.repair import export_directory
+from sheepfs.runtime.service import run_program
 from sheephost.machine.machine import Machine
 from sheephost.restore import metadata_copies
 from storaged.store import superblock
@@ -105,7 +107,7 @@ def measure(
             follower.kill()
 
 
-def _run_sheepctl(directory: Path) -> int:
+def _run_sheepctl(directory: Path) -> None:
     """Run it as on a host that has the cluster's drives."""
     machine = Machine(directory / "host")
     places = machine.first_place.parent
@@ -113,8 +115,9 @@ def _run_sheepctl(directory: Path) -> int:
         places.mkdir(parents=True)
         for number, drive in enumerate(_drives(directory), 1):
             (places / f"disk{number}").symlink_to(drive)
-    return sheepctl(machine=machine)
+    gc.set_threshold(50_000)  # As the real program does, because it changes the costs.
+    run_program(lambda: sheepctl(machine=machine))
 
 
 if __name__ == "__main__":
-    sys.exit(_run_sheepctl(Path(sys.argv.pop(1))))
+    _run_sheepctl(Path(sys.argv.pop(1)))
