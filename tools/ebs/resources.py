@@ -109,7 +109,7 @@ class Service:
         config: the cluster's; only its id is used, so the default takes that from the map.
 
     Attributes:
-        client: for the operations of `sheepfs.api`.
+        client: for the operations of `sheepfs.admin`.
         zones: zone name -> zone id.
     """
 
