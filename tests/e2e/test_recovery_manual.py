@@ -258,8 +258,10 @@ def test_continue_without_lost_nodes(site):
     assert "vm" in site.ask("cluster recover", check=False).stdout
     site.ask("cluster recover --accept-loss --yes")
     for number in 2, 3:
-        site.ask(f"node remove {number}")
+        refusal = site.ask(f"node remove {number}", check=False).stderr
+        assert f"A repair may need the stopped drive: start node {number}." in refusal
         shutil.rmtree(site.cluster.node_directory(number))
+        site.ask(f"node remove {number}")
         site.cluster.start_node(number)
     site.wait_healthy()
     assert digest(site.read("hot")) == digest(LATER)

@@ -42,6 +42,8 @@ async def proof_if_stopped(
     if not working:
         return None
     start = f"systemctl start {' '.join(each.unit for each in working)}"
+    if not all(each.unit for each in working):  # It was started by hand.
+        start = f"start node {' and '.join(str(each.id) for each in working)}"
     advice = f"A repair may need the stopped drive: {start}. {ACCEPT_LOSS}"
     return Proof(view.session, [each.id for each in working], purpose, advice)
 

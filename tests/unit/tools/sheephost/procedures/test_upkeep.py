@@ -8,11 +8,11 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from sheepctl.commands import host, identity
+from sheepctl.commands import host
 from sheepfs.core.errors import TerminalError, UnreachableError
 from sheepfs.metadata.work_records import read_work
 from sheephost.drives import drive_sealing
-from sheephost.procedures import upkeep
+from sheephost.procedures import rotate, upkeep
 from unit.sheepfs.metadata.secret_site import make_site
 
 
@@ -57,14 +57,14 @@ async def test_a_bad_chore_stops_no_other(
     assert not await failures(session)
 
 
-async def test_a_rotation_is_unfinished_once_it_has_replaced_the_key(site):
+async def test_a_rotation_is_unfinished_once_it_has_replaced_the_key(site, machine):
     await site.seal()
     session, rotation = site.session("host1"), AsyncMock()
     site.down = {"host2", "host3"}
     with pytest.raises(TerminalError, match="too few"):
-        await identity._begin(session, rotation, "test")
+        await rotate._begin(machine, session, rotation, "test")
     assert not await failures(session)
     site.down, rotation.begin.side_effect = set(), UnreachableError("etcd is away")
     with pytest.raises(UnreachableError):
-        await identity._begin(session, rotation, "test")
+        await rotate._begin(machine, session, rotation, "test")
     assert await failures(session) == ["etcd is away"]
