@@ -422,7 +422,7 @@ def check_disk(machine: Machine, disk: Path, place: Path) -> None:
     if not machine.is_device(disk):
         _check_directory(machine, disk, place)
         return
-    if machine.mounted_device(place) is not None:
+    if machine.mounted_device(place.resolve()) is not None:
         raise UsageError(
             f"another drive is mounted at {place}: to use {disk}, umount {quoted(place)} and remove"
             f" its line from {machine.fstab}. {_ADD} {quoted(disk)}"

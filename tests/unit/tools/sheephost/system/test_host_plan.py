@@ -103,6 +103,10 @@ def test_another_disk_than_the_one_in_use_is_not_taken_for_it(machine, disk):
     assert not step.is_done()
     with pytest.raises(UsageError, match=f"another drive is mounted at {machine.first_place}"):
         host_plan.use_disk(machine, disk)
+    link = machine.root / "link"
+    link.symlink_to(machine.first_place)
+    with pytest.raises(UsageError, match=f"another drive is mounted at {link}"):
+        host_plan.use_disk(machine, disk, link)
     assert label(disk) == ""
 
 
