@@ -351,7 +351,8 @@ def is_used(machine: Machine, disk: Path, place: Path) -> bool:
     """Return whether a disk or directory is the one at a data directory."""
     if machine.is_device(disk):
         device = encrypted_drives.own_mapping(machine, disk) or disk
-        return machine.mounted_device(place) == machine.device_number(device)
+        mounted = machine.mounted_device(place)
+        return mounted is not None and mounted == machine.device_number(device)
     return os.path.islink(place) and os.path.realpath(place) == os.path.realpath(disk)
 
 

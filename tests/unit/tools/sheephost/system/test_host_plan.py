@@ -1,8 +1,10 @@
 """The steps that make a host a member, and the disks that they may use."""
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -108,6 +110,14 @@ def test_another_disk_than_the_one_in_use_is_not_taken_for_it(machine, disk):
     with pytest.raises(UsageError, match=f"another drive is mounted at {link}"):
         host_plan.use_disk(machine, disk, link)
     assert label(disk) == ""
+
+
+def test_an_unlocked_disk_whose_mapping_has_no_device_file_is_not_in_use(machine, disk):
+    number = machine.device_number(disk)
+    holder = machine.sysfs / f"dev/block/{os.major(number)}:{os.minor(number)}/holders/dm-0"
+    machine.write(holder / "dm/uuid", "CRYPT-LUKS2")
+    machine.write(holder / "dm/name", f"sheepfs-{uuid4()}")
+    assert not host_plan.is_used(machine, disk, machine.first_place)
 
 
 def test_a_disk_does_not_take_the_place_of_one_that_is_away(machine, disk):
