@@ -54,7 +54,7 @@ _REVOKE = "this host's certificate is revoked"
 
 
 class Left(NamedTuple):
-    """The plan that was carried out, and the directories that still have this host's old data."""
+    """The plan, and the directories with this host's old data, which a dry run does not seek."""
 
     plan: Plan
     old_data: Sequence[Path]
@@ -137,7 +137,7 @@ async def _carry_out(
     if begin:
         await begin(plan)
     await execute(operator, plan)
-    return Left(plan, left_data(machine))
+    return Left(plan, [] if operator.is_dry_run else left_data(machine))
 
 
 async def _plan(
