@@ -21,7 +21,6 @@ from sheepctl.output import (
     say,
 )
 from sheepctl.status_text import print_status
-from sheepctl.terminal import machine_of
 from sheepctl.watch import watch
 from sheepfs.admin.backup.schedules.status import Report, problems_in
 from sheepfs.admin.base.client import open_client
@@ -49,7 +48,6 @@ from sheepfs.runtime.units import (
     parse_duration,
     parse_rate,
 )
-from sheephost.machine.machine import Machine
 
 SHOWN = 20
 """Objects of each kind that `cluster check` lists as text; JSON has all."""
@@ -60,7 +58,6 @@ WATCH_S = 2.0
 
 
 async def cluster_security(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
     if arguments.require and arguments.open:
         raise UsageError("--require and --open: choose one")
     async with open_session(arguments) as session:
@@ -81,7 +78,7 @@ async def cluster_security(arguments: Namespace) -> int:
         changes = {"required": arguments.require} if arguments.require or arguments.open else {}
         setting = await SECURITY.change(session, **changes)
         if arguments.encrypt:
-            await _require_encryption(machine, session)
+            await _require_encryption(arguments, session)
         encrypts = (await ENCRYPTION.get(session)).required
     return answer(
         arguments,
@@ -102,13 +99,14 @@ async def cluster_security(arguments: Namespace) -> int:
     )
 
 
-async def _require_encryption(machine: Machine, session: Session) -> None:
+async def _require_encryption(arguments: Namespace, session: Session) -> None:
     # Imported late: the cryptography library is slow to load.
+    from sheepctl.terminal import machine_of
     from sheephost.drives.drive_sealing import CONFIRM_THE_KEY, note_key, try_to_seal
     from sheephost.restore.sealing import SAVE_THE_KEY
 
     setting = await note_key(session, requires=True)
-    await try_to_seal(machine, session)
+    await try_to_seal(machine_of(arguments), session)
     if setting.saved_key != setting.key:
         say(SAVE_THE_KEY)
         say(CONFIRM_THE_KEY)
@@ -151,8 +149,6 @@ def _without_certificate(statuses: Reports) -> list[str]:
 
 
 async def cluster_status(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-
     async def look() -> tuple[ClusterStatus, Report]:
         found = await get_status(client)
         return found, Report(time.time(), found.backup_ages, problems_in(found.health.findings))
@@ -184,9 +180,10 @@ async def cluster_status(arguments: Namespace) -> int:
             return await watch(arguments.watch, look, show)
     except UnreachableError as error:
         # Imported late: a status of a working cluster starts faster.
+        from sheepctl.terminal import machine_of
         from sheephost.restore.etcd_states import explain_outage
 
-        for line in await explain_outage(machine, arguments):
+        for line in await explain_outage(machine_of(arguments), arguments):
             error.add_note(line)
         raise
 
