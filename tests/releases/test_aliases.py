@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from e2e.soak import in_soak, slow
+from fakes.machine import FakeMachine
 from fakes.snapshot_taker import KEYS, take_snapshot
 from harness.paths import REPOSITORY
 from releases import LATEST, RELEASES
@@ -72,6 +73,18 @@ def test_what_never_was_there_is_the_usual_error():
             import_module(f"{folder}.nothing")
     with pytest.raises(ImportError):
         from sheepctl.output import nothing  # noqa: F401
+
+
+def test_adapted_classes_recognize_their_own_instances(tmp_path, monkeypatch):
+    old = import_module("sheepctl.setup.etcd_restart")
+    assert old.EtcdRestart is old.EtcdRestart
+
+    machine = FakeMachine(tmp_path)
+    monkeypatch.setattr("sheepctl.released.HERE", machine)
+    old = import_module("sheepctl.setup.host_etcd")
+    machine.write(machine.etcd_settings, f"{old.MARK}\nETCD_ADVERTISE_CLIENT_URLS=https://a:1\n")
+    former = old.HostEtcd("b", machine.identity_dir).at_former_address()
+    assert (type(former), former.address) == (old.HostEtcd, "a")
 
 
 async def test_methods_that_only_released_programs_call_do_what_they_did(fake_etcd):

@@ -9,9 +9,9 @@ import inspect
 from argparse import Namespace
 from collections.abc import Awaitable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import partial, partialmethod
+from functools import cache, partial, partialmethod
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from sheepctl.terminal import Terminal, has_flag
 from sheepfs.admin.base.session import Session, Where
@@ -39,12 +39,17 @@ def for_this_host(new: Any) -> Any:
     if inspect.isfunction(new) and _begins_with(new, "machine"):
         return partial(new, HERE)
     if inspect.isclass(new) and _begins_with(new.__init__, "self", "machine"):
-        bound: dict[str, object] = {"__init__": partialmethod(new.__init__, HERE)}
-        for name, member in vars(new).items():
-            if isinstance(member, staticmethod):
-                bound[name] = staticmethod(for_this_host(member.__func__))
-        return type(new.__name__, (new,), bound)
+        return _bound_class(cast(Any, new))
     return new
+
+
+@cache  # Each import must get the same class, or `isinstance` would fail.
+def _bound_class(new: Any) -> type:
+    bound: dict[str, object] = {"__init__": partialmethod(new.__init__, HERE)}
+    for name, member in vars(new).items():
+        if isinstance(member, staticmethod):
+            bound[name] = staticmethod(for_this_host(member.__func__))
+    return type(new.__name__, (new,), bound)
 
 
 def _begins_with(function: object, *names: str) -> bool:
@@ -66,6 +71,9 @@ class HostEtcd(host_etcd.HostEtcd):
         """See `host_etcd.member_here`."""
         member = host_etcd.member_here(HERE, identity)
         return cls(member.address, identity, member.ports) if member else None
+
+    def at_former_address(self) -> HostEtcd | None:
+        return self.here(self._identity) if super().at_former_address() else None
 
     end = staticmethod(partial(host_etcd.end, HERE))
     has_data = staticmethod(partial(host_etcd.has_data, HERE))
