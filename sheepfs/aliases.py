@@ -95,7 +95,11 @@ class Finder:
 
     def _look_up(self, module: str, new_module: str | None, name: str) -> Any:
         """The `__getattr__` of an old module. A name without a row is sought in `new_module`."""
-        place = self._names.get(module, {}).get(name, new_module)
+        rows = self._names.get(module, {})
+        if name == "__all__":  # A star in an import asks for this.
+            names = [*vars(import_module(new_module or module)), *rows]
+            return [each for each in names if not each.startswith("_")]
+        place = rows.get(name, new_module)
         if place is None or name == "__path__":
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         found = _find(place, name)

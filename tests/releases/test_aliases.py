@@ -67,6 +67,16 @@ def test_each_old_path_imports_in_a_new_interpreter(form):
     subprocess.run([sys.executable, "-"], input="\n".join(lines), text=True, cwd=where, check=True)
 
 
+def test_a_star_imports_the_names_that_moved():
+    for module, wanted in (
+        ("sheepctl.setup.host_plan", {"DISK", "HostPlan", "check_host"}),
+        ("sheepctl.commands.host_restart", {"HostRestart", "host_restart"}),
+    ):
+        names = {}
+        exec(f"from {module} import *", names)
+        assert wanted <= names.keys()
+
+
 def test_what_never_was_there_is_the_usual_error():
     for folder in ("sheepctl.analysis", "sheepfs", "sheepfs.api.backups", "sheepfs.fuse"):
         with pytest.raises(ModuleNotFoundError, match=f"No module named '{folder}.nothing'"):
