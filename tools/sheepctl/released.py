@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from argparse import Namespace
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cache, partial, partialmethod
 from pathlib import Path
@@ -22,10 +22,9 @@ from sheephost.drives import host_disks
 from sheephost.machine import locks
 from sheephost.machine.machine import Machine
 from sheephost.plan import guard
-from sheephost.plan.guard import UNCHANGED, Planner
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Progress, Stage, Step
-from sheephost.plan.unfinished import Work, record_on
+from sheephost.plan.unfinished import record_on
 from sheephost.procedures import drive_changes, restart
 from sheephost.restore import restored_host
 from sheephost.system import host_etcd, host_plan
@@ -118,30 +117,19 @@ async def perform(steps: Sequence[Step], *, dry_run: bool, is_quiet: bool = Fals
     await execute(Namespace(dry_run=dry_run), Plan(steps), is_quiet=is_quiet)
 
 
-def guarded(arguments: Namespace, planner: Planner) -> Awaitable[Plan]:
-    return guard.guarded(Terminal(arguments), planner)
+def _with_terminal(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that takes the command's arguments in place of its operator."""
+    return lambda arguments, *rest, **named: function(Terminal(arguments), *rest, **named)
 
 
-def approve(arguments: Namespace, *planners: Planner) -> Awaitable[list[Plan]]:
-    return guard.approve(Terminal(arguments), *planners)
-
-
-def get_consent(arguments: Namespace, *plans: Plan, otherwise: str = UNCHANGED) -> bool:
-    return guard.get_consent(Terminal(arguments), *plans, otherwise=otherwise)
+guarded = _with_terminal(guard.guarded)
+approve = _with_terminal(guard.approve)
+get_consent = _with_terminal(guard.get_consent)
+recording = _with_terminal(partial(guard.recording, HERE))
 
 
 def execute(arguments: Namespace, plan: Plan, *, is_quiet: bool = False) -> Awaitable[None]:
     return guard.execute(Terminal(arguments, is_quiet=is_quiet), plan)
-
-
-def recording(
-    arguments: Namespace,
-    session: Session,
-    command: str,
-    words: Sequence[object] = (),
-    subject: str = "",
-) -> AbstractAsyncContextManager[Work | None]:
-    return guard.recording(HERE, Terminal(arguments), session, command, words, subject)
 
 
 def continue_restore(where: Where) -> Awaitable[None]:

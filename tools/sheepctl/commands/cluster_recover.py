@@ -6,8 +6,7 @@ from argparse import Namespace
 from dataclasses import asdict
 
 from sheepctl.output import answer, print_table
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.nodes.loss_assessment import Assessment, Survivor, waiting_groups
 from sheepfs.admin.repair.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
@@ -25,7 +24,7 @@ from sheephost.procedures import give_up_nodes
 
 async def cluster_recover(arguments: Namespace) -> int:
     go_first_without_memory()  # It takes a kilobyte for each object.
-    machine, where = machine_of(arguments), Address(arguments.etcd, arguments.cluster)
+    machine, where = machine_of(arguments), where_of(arguments)
     async with machine.open_client(where) as client:
         cluster_map, losses = await assess_loss(client)
     if not (waiting_groups(cluster_map) or losses.stripes):

@@ -22,7 +22,7 @@ async def cluster_restore(arguments: Namespace) -> int:
     host_plan.check_host(machine, runs_etcd=True)
     if arguments.key and arguments.without_key:
         raise UsageError("--key and --without-key: choose one")
-    request = restore.Request(
+    options = restore.Options(
         mount=arguments.mount,
         hosts=arguments.hosts,
         drives=arguments.drives,
@@ -32,7 +32,7 @@ async def cluster_restore(arguments: Namespace) -> int:
         rack=arguments.rack,
         network=arguments.network,
     )
-    await restore.restore(machine, Terminal(arguments), request)
+    await restore.restore(machine, Terminal(arguments), options)
     return 0
 
 

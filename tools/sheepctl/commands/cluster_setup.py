@@ -6,8 +6,7 @@ import sys
 from argparse import Namespace
 
 from sheepctl.output import answer, say
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.identity.roles import Role
 from sheephost.drives.drive_sealing import CONFIRM_THE_KEY
 from sheephost.procedures import init
@@ -46,7 +45,7 @@ async def cluster_init(arguments: Namespace) -> int:
 async def cluster_token(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     role = Role.MOUNT if arguments.no_storage else Role.NODE
-    where = await with_current_members(machine, Address(arguments.etcd, arguments.cluster))
+    where = await with_current_members(machine, where_of(arguments))
     token = await invitations.make_token(machine, where.etcd, where.cluster, role)
     if role is Role.NODE and sys.stdout.isatty():
         say(_ADD_A_DRIVE)

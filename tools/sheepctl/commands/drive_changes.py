@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.text import printable
 from sheepfs.core.records import NodeRecord
 from sheephost.procedures import drive_changes
 
 
 async def drive_add(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     new = drive_changes.NewDrive(arguments.disk, arguments.device_class or "")
     await drive_changes.add_drive(machine_of(arguments), Terminal(arguments), where, new)
     return 0
 
 
 async def drive_replace(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     new = drive_changes.NewDrive(arguments.disk, arguments.device_class or "")
     changed = await drive_changes.replace_drive(
         machine_of(arguments), Terminal(arguments), where, arguments.drive, new
@@ -28,7 +27,7 @@ async def drive_replace(arguments: Namespace) -> int:
 
 
 async def drive_remove(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     changed = await drive_changes.remove_drive(
         machine_of(arguments), Terminal(arguments), where, arguments.drive
     )

@@ -5,13 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheephost.procedures import drive_encrypt as procedure
 
 
 async def drive_encrypt(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     old, new, plan = await procedure.encrypt_drive(
         machine_of(arguments), Terminal(arguments), where, arguments.drive
     )

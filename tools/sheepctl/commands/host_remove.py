@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheephost.procedures import host_remove as procedure
 
 
 async def host_remove(arguments: Namespace) -> int:
-    machine, where = machine_of(arguments), Address(arguments.etcd, arguments.cluster)
+    machine, where = machine_of(arguments), where_of(arguments)
     removed = await procedure.host_remove(machine, Terminal(arguments), where, arguments.host)
     if removed.token:
         replaces = f" --replaces {removed.replaces}" if removed.replaces else ""

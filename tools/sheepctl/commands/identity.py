@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sheepctl.output import answer, print_facts, print_json, print_table, say
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address, open_session
+from sheepctl.terminal import Terminal, machine_of, where_of
+from sheepfs.admin.base.session import open_session
 from sheepfs.admin.base.text import moment
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
@@ -103,7 +103,7 @@ async def identity_renew(arguments: Namespace) -> int:
         authority = Path(arguments.authority)
         is_renewed = renewal.renew_with_authority(directory, authority, now=arguments.force)
     else:
-        where = Address(arguments.etcd, arguments.cluster)
+        where = where_of(arguments)
         etcd_data = Path(arguments.etcd_data or machine.etcd_data)
         is_renewed = await renewal.renew_in_cluster(
             machine, where, directory, etcd_data, now=arguments.force
@@ -119,7 +119,7 @@ async def identity_renew(arguments: Namespace) -> int:
 
 async def identity_rotate(arguments: Namespace) -> int:
     machine = machine_of(arguments)
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     operator = Terminal(arguments, is_quiet=True)
     security, behind = await rotate.rotate(machine, operator, where, begins=arguments.begin)
     if arguments.json:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.text import quoted
 from sheephost.procedures import leave as procedure
 
 
 async def leave(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     left = await procedure.leave(machine_of(arguments), Terminal(arguments), where)
     content = {"left": not arguments.dry_run, **left.plan.content()}
     if arguments.dry_run:

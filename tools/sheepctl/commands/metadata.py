@@ -18,8 +18,8 @@ from pathlib import Path
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm, say
 from sheepctl.progress_bar import progress
-from sheepctl.terminal import Terminal, has_flag, machine_of
-from sheepfs.admin.base.session import Address, Session, open_session, open_store
+from sheepctl.terminal import Terminal, has_flag, machine_of, where_of
+from sheepfs.admin.base.session import Session, open_session, open_store
 from sheepfs.admin.base.text import moment, printable
 from sheepfs.admin.health.checks import etcd as etcd_checks
 from sheepfs.admin.nodes import etcd_health
@@ -243,7 +243,7 @@ async def metadata_release(arguments: Namespace) -> int:
     hold, plan = await release_hold.release_hold(
         machine_of(arguments),
         Terminal(arguments, is_quiet=True),
-        Address(arguments.etcd, arguments.cluster),
+        where_of(arguments),
         can_consent=arguments.yes or not arguments.json,
     )
     facts = {"released": hold.is_held, "reasons": hold.reasons}

@@ -24,9 +24,7 @@ async def metadata_follow(arguments: Namespace) -> int:
     SHOW_NOTE.set(logging.getLogger("sheepfs.api").warning)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                partial(follow, machine), partial(open_client, arguments), arguments.etcd
-            )
+            nursery.start_soon(follow, machine, partial(open_client, arguments), arguments.etcd)
             await anext(signals)
             nursery.cancel_scope.cancel()
     return 0

@@ -5,12 +5,11 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.terminal import Terminal, machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.core.restore import STATUS
 from sheephost.plan.plan import Plan
 from sheephost.procedures import etcd_members
-from sheephost.restore.etcd_states import hosts_in
+from sheephost.system.host_etcd import hosts_in
 
 _NEXT = f"Next, on this host: {STATUS}"
 _AFTER_RECOVERY = (
@@ -21,7 +20,7 @@ _AFTER_RECOVERY = (
 
 
 async def metadata_rejoin(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     plan, has_member = await etcd_members.rejoin(machine_of(arguments), Terminal(arguments), where)
     if not has_member:
         return _report(arguments, plan, "This host's nodes have joined.")
@@ -29,7 +28,7 @@ async def metadata_rejoin(arguments: Namespace) -> int:
 
 
 async def metadata_recover(arguments: Namespace) -> int:
-    machine, where = machine_of(arguments), Address(arguments.etcd, arguments.cluster)
+    machine, where = machine_of(arguments), where_of(arguments)
     plan = await etcd_members.recover(machine, Terminal(arguments), where, arguments.lost)
     advice = _AFTER_RECOVERY if len(hosts_in(where)) > 1 else ()
     return _report(arguments, plan, "etcd works, with this host as its only member.", *advice)

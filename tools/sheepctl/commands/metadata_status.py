@@ -5,13 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer
-from sheepctl.terminal import machine_of
-from sheepfs.admin.base.session import Address
+from sheepctl.terminal import machine_of, where_of
 from sheephost.restore import status
 
 
 async def metadata_status(arguments: Namespace) -> int:
-    where = Address(arguments.etcd, arguments.cluster)
+    where = where_of(arguments)
     members, lines, advice = await status.compare_metadata(machine_of(arguments), where)
     content = {
         "members": {host: state.name.lower() for host, state in members.states.items()},

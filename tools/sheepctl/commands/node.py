@@ -8,10 +8,9 @@ from dataclasses import asdict
 from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
-from sheepctl.terminal import Terminal, has_flag, machine_of
+from sheepctl.terminal import Terminal, has_flag, machine_of, where_of
 from sheepctl.watch import watch
 from sheepfs.admin.base.client import open_client
-from sheepfs.admin.base.session import Address
 from sheepfs.admin.base.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.admin.base.text import moment, time_of_day
 from sheepfs.admin.nodes.classes import AUTO, set_node_class
@@ -199,7 +198,7 @@ async def node_remove(arguments: Namespace) -> int:
     nodes, is_done = await removal.remove_nodes(
         machine_of(arguments),
         Terminal(arguments, is_quiet=not has_flag(arguments, "dry_run")),
-        Address(arguments.etcd, arguments.cluster),
+        where_of(arguments),
         _ids(arguments.node),
         drains=arguments.drain,
         announces=not arguments.json,

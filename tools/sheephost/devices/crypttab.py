@@ -49,9 +49,8 @@ def implied_key_file(machine: Machine, name: str) -> Path | None:
 
 def line_of(machine: Machine, uuid: str) -> Line | None:
     """Return the line that names a drive by its UUID. Raises TerminalError."""
-    return next(
-        (Line(one.name, one.key_file) for one in entries(machine) if uuid in one.source), None
-    )
+    lines = (Line(one.name, one.key_file) for one in entries(machine) if uuid in one.source)
+    return next(lines, None)
 
 
 def add(machine: Machine, name: str, uuid: str, key_file: Path) -> None:

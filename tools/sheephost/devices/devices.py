@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from sheepfs.core.errors import TerminalError, UsageError
+from sheephost.machine.files import explaining
 from sheephost.machine.machine import Machine
 from sheephost.plan.plan import Erasure
 
@@ -68,24 +69,18 @@ _END_BYTES, _SECTOR_BYTES = 256 << 10, 512
 def formatting(machine: Machine, device: Path) -> Erasure:
     """Return what formatting a device without a signature would erase. Raises UsageError."""
     named = _named(machine, device)
-    try:
-        with device.open("rb") as file:
-            if name := _cleared_format(file.fileno(), named.size_bytes):
-                return replace(named, what=f"it had {name}, and was cleared", is_harmless=True)
-            if _is_blank(file.fileno(), named.size_bytes):
-                return replace(named, what="it is blank", is_harmless=True)
-    except OSError as error:
-        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+    with explaining(f"cannot read {device}", UsageError), device.open("rb") as file:
+        if name := _cleared_format(file.fileno(), named.size_bytes):
+            return replace(named, what=f"it had {name}, and was cleared", is_harmless=True)
+        if _is_blank(file.fileno(), named.size_bytes):
+            return replace(named, what="it is blank", is_harmless=True)
     return replace(named, what="it has DATA of an unknown kind, which will be erased")
 
 
 def looks_blank(device: Path, start_bytes: int) -> bool:
     """Return whether samples from an offset to a device's end show no data. Raises UsageError."""
-    try:
-        with device.open("rb") as file:
-            return _is_blank(file.fileno(), file.seek(0, os.SEEK_END), start_bytes)
-    except OSError as error:
-        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+    with explaining(f"cannot read {device}", UsageError), device.open("rb") as file:
+        return _is_blank(file.fileno(), file.seek(0, os.SEEK_END), start_bytes)
 
 
 def has_no_data(piece: bytes) -> bool:
@@ -126,11 +121,8 @@ def describe(machine: Machine, device: Path) -> str:
 
 
 def _named(machine: Machine, device: Path) -> Erasure:
-    try:
-        with device.open("rb") as file:
-            size_bytes = file.seek(0, os.SEEK_END)
-    except OSError as error:
-        raise UsageError(f"cannot read {device}: {error.strerror}") from error
+    with explaining(f"cannot read {device}", UsageError), device.open("rb") as file:
+        size_bytes = file.seek(0, os.SEEK_END)
     return replace(erasure_on(machine, device, "", size_bytes), is_format=True)
 
 

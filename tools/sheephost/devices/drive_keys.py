@@ -23,6 +23,7 @@ from sheepfs.identity import files
 from sheepfs.identity.cluster_key import ClusterKey, SealError, sealed_by
 from sheepfs.runtime import durable
 from sheephost.devices import crypttab, luks
+from sheephost.machine.files import explaining
 from sheephost.machine.locks import exclusively
 from sheephost.machine.machine import Machine
 
@@ -116,17 +117,13 @@ def store(machine: Machine, uuid: str, key: bytes) -> None:
     new = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     _make_directory(machine)
     files.write(new, key, 0o600)
-    try:
+    with explaining(f"cannot write {path}"):
         durable.replace(new, path)
-    except OSError as error:
-        raise TerminalError(f"cannot write {path}: {error.strerror}") from error
 
 
 def _make_directory(machine: Machine) -> None:
-    try:
+    with explaining(f"cannot make {machine.drive_keys}"):
         durable.make_directories(machine.drive_keys, 0o700)
-    except OSError as error:
-        raise TerminalError(f"cannot make {machine.drive_keys}: {error.strerror}") from error
 
 
 def key_of(machine: Machine, device: Path, header: luks.Header) -> bytes:
@@ -141,10 +138,7 @@ def key_of(machine: Machine, device: Path, header: luks.Header) -> bytes:
 
 def _candidates(machine: Machine, header: luks.Header) -> Iterator[bytes]:
     line = crypttab.line_of(machine, header.uuid)
-    for path in (
-        key_file(machine, header.uuid),
-        *([line.key_file] if line and line.key_file else []),
-    ):
+    for path in filter(None, (key_file(machine, header.uuid), line and line.key_file)):
         with suppress(OSError):
             if key := path.read_bytes():
                 yield key

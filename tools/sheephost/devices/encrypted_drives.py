@@ -23,7 +23,7 @@ from sheepfs.core.quoting import quoted
 from sheepfs.runtime.feedback import note, progress
 from sheephost.devices import crypttab, devices, drive_keys, luks
 from sheephost.devices.drive_keys import Keyring
-from sheephost.machine.files import write
+from sheephost.machine.files import explaining, write
 from sheephost.machine.machine import Machine
 
 LABEL = "sheepfs"
@@ -170,19 +170,19 @@ def overwrite(
     """
     reads_first = devices.looks_blank(device, start_bytes)
     title = f"{'checking' if reads_first else 'overwriting'} {device}"
-    try:
-        with open(os.open(device, os.O_RDWR | os.O_EXCL), "r+b", buffering=0) as file:
-            fd, end = file.fileno(), file.seek(0, os.SEEK_END)
-            with progress(title, end - start_bytes) as moved:
-                for at in range(start_bytes, end, _PIECE_BYTES):
-                    check_cancelled()
-                    count = min(_PIECE_BYTES, end - at)
-                    if not (reads_first and _is_blank(fd, at, count)):
-                        _write_zeros(fd, at, count)
-                    os.posix_fadvise(fd, at, count, os.POSIX_FADV_DONTNEED)
-                    moved(count)
-    except OSError as error:
-        raise TerminalError(f"cannot overwrite {device}: {error.strerror}") from error
+    with (
+        explaining(f"cannot overwrite {device}"),
+        open(os.open(device, os.O_RDWR | os.O_EXCL), "r+b", buffering=0) as file,
+    ):
+        fd, end = file.fileno(), file.seek(0, os.SEEK_END)
+        with progress(title, end - start_bytes) as moved:
+            for at in range(start_bytes, end, _PIECE_BYTES):
+                check_cancelled()
+                count = min(_PIECE_BYTES, end - at)
+                if not (reads_first and _is_blank(fd, at, count)):
+                    _write_zeros(fd, at, count)
+                os.posix_fadvise(fd, at, count, os.POSIX_FADV_DONTNEED)
+                moved(count)
 
 
 def _is_blank(fd: int, at: int, count: int) -> bool:

@@ -58,9 +58,8 @@ def read_header(machine: Machine, device: Path) -> Header:
         fields: dict[str, str] = dict(pairs)
         if fields["Version"] != "2":
             return Header(fields["UUID"])
-        metadata = json.loads(
-            _cryptsetup(machine, "luksDump", _ONLY_READ, "--dump-json-metadata", device)
-        )
+        as_json = _cryptsetup(machine, "luksDump", _ONLY_READ, "--dump-json-metadata", device)
+        metadata = json.loads(as_json)
         offset = min(int(segment["offset"]) for segment in metadata["segments"].values())
         tokens = {int(number): token for number, token in metadata["tokens"].items()}
         slots = tuple(map(int, metadata["keyslots"]))
@@ -80,9 +79,8 @@ def create(
     # The key is random, so stretching it would only cost time and memory at each boot.
     quick = "--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000"
     names = f"--uuid={uuid}", f"--label={label}", f"--subsystem={subsystem}"
-    _cryptsetup(
-        machine, "luksFormat", "-q", "--type=luks2", *quick, *names, "-d-", device, given=key
-    )
+    options = "-q", "--type=luks2", *quick, *names
+    _cryptsetup(machine, "luksFormat", *options, "-d-", device, given=key)
 
 
 def relabel(machine: Machine, device: Path, label: str, subsystem: str) -> None:
@@ -94,9 +92,8 @@ def accepts(machine: Machine, device: Path, key: bytes, slot: int | None = None)
     """Return whether a key opens a device, by any key slot or a given one. Raises SheepError."""
     only = [] if slot is None else [f"--key-slot={slot}"]
     try:
-        _cryptsetup(
-            machine, "open", _ONLY_READ, "--test-passphrase", *only, "-d-", device, given=key
-        )
+        options = _ONLY_READ, "--test-passphrase", *only
+        _cryptsetup(machine, "open", *options, "-d-", device, given=key)
     except WrongKeyError:
         return False
     return True

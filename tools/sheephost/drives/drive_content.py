@@ -80,9 +80,8 @@ def opened(machine: Machine, drive: Path) -> Iterator[Path]:
 @contextmanager
 def _mounted(machine: Machine, device: Path) -> Iterator[Path]:
     # Not a TemporaryDirectory: if the unmount failed, its cleanup would delete the drive's files.
-    directory = Path(
-        tempfile.mkdtemp(prefix=machine.temporary_mounts.name, dir=machine.temporary_mounts.parent)
-    )
+    prefix = machine.temporary_mounts
+    directory = Path(tempfile.mkdtemp(prefix=prefix.name, dir=prefix.parent))
     try:
         _mount(machine, device, directory)
         yield directory
@@ -114,9 +113,8 @@ def node_on(machine: Machine, drive: Path, cluster: str) -> int | None:
     found = content_of(machine, drive)
     if found and found.cluster != cluster:
         # Whoever types `cluster init` after a reinstall most likely wants this data back.
-        otherwise = (
-            _how_to_erase(machine, drive) if cluster else f"To give its data up, see {_START_OVER}"
-        )
+        give_up = f"To give its data up, see {_START_OVER}"
+        otherwise = _how_to_erase(machine, drive) if cluster else give_up
         raise UsageError(
             f"{drive} has data of another sheepfs cluster: node {found.node} of {found.cluster}. If"
             " that cluster still runs, join it: `sheepctl cluster token` there prints the command."
@@ -158,9 +156,8 @@ def plan_erasure(machine: Machine, drive: Path) -> Plan:
         if found and not (directory / node_files.RELEASED).exists():
             node = found.node or 0
     notes = [f"Other files in {path} are kept: {some_of(kept)}."] if kept else []
-    return Plan(
-        erases=[replace(erasure_on(machine, path, what, size_bytes), node=node)], notes=notes
-    )
+    erasure = replace(erasure_on(machine, path, what, size_bytes), node=node)
+    return Plan(erases=[erasure], notes=notes)
 
 
 def erase(machine: Machine, place: Path) -> None:

@@ -87,10 +87,8 @@ def _has_lost_its_header(machine: Machine, device: Path, old: NodeRecord) -> boo
 
 def other_mounts(machine: Machine, device: Path, place: Path | None) -> list[Path]:
     """Return where somebody else has mounted a drive."""
-    paths = _mount_points(machine, device)
-    return [
-        path for path in paths if path != place and not path.match(f"{machine.temporary_mounts}*")
-    ]
+    paths, temporary = _mount_points(machine, device), f"{machine.temporary_mounts}*"
+    return [path for path in paths if path != place and not path.match(temporary)]
 
 
 def _mount_points(machine: Machine, device: Path) -> list[Path]:

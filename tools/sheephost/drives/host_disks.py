@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import chain, count, pairwise
 from pathlib import Path
 
@@ -54,9 +53,7 @@ def disk_steps(
     yield from use
     # The first disk's daemon has the default port, unless one with another name came before it.
     has_others = _enabled(machine) or set(settings_files(machine)) - {settings}
-    needs_port = place != machine.first_place or (
-        has_others and place.name not in _enabled(machine)
-    )
+    needs_port = place != machine.first_place or (has_others and not is_enabled(machine, place))
     if needs_port and not (place == preferred and _is_default_port_free(machine, place)):
         yield Step(
             f"its port in {settings}",
@@ -89,9 +86,10 @@ def repeat_failed_export(machine: Machine) -> None:
     unit = "sheepfs-export.service"
     with suppress(TerminalError):
         # One that still runs may hang on the old drive, and does not know the new one.
-        if unit in machine.run(
+        listed = machine.run(
             "systemctl", "list-units", "--plain", "--state=failed,activating", unit
-        ):
+        )
+        if unit in listed:
             machine.run("systemctl", "restart", "--no-block", unit)
 
 
@@ -150,11 +148,10 @@ def note_replacement(machine: Machine, place: Path, old: int) -> Step:
     A later `drive replace` can then tell its own unfinished work from a mistyped device.
     """
     settings, line = settings_of(machine, place), f"# This drive replaces node {old}."
-    read = partial(config_files.read, settings)
     return Step(
         f"note that it replaces node {old}",
-        lambda: config_files.save(settings, config_files.with_line(read(), line)),
-        lambda: line in read().splitlines(),
+        lambda: config_files.add_line(settings, line),
+        lambda: line in config_files.read(settings).splitlines(),
     )
 
 
@@ -172,10 +169,8 @@ def all_places(machine: Machine) -> list[Path]:
     """Return this host's data directories, including those whose drives are missing."""
     parent = machine.first_place.parent
     named = {parent / name for name in _enabled(machine)}
-    seen = {
-        *parent.glob("*"),
-        *(p for p in host_plan.listed_places(machine, parent) if p.parent == parent),
-    }
+    listed = (place for place in host_plan.listed_places(machine, parent) if place.parent == parent)
+    seen = {*parent.glob("*"), *listed}
     ours = {p for p in seen - named if re.fullmatch(r"disk\d+", p.name) or host_plan.has_node(p)}
     return sorted(named | ours)
 
@@ -233,9 +228,8 @@ def _give_port(machine: Machine, settings: Path) -> None:
     others = {name: value for file in files for name, value in _options(file).items()}
     used = " ".join(_setting(file, _OPTIONS) for file in files)
     taken = {int(port) for port in re.findall(r":(\d+)\b", used)}
-    port = next(
-        port for port in count(FIRST_PORT + 1) if port not in taken and machine.is_port_free(port)
-    )
+    untaken = (port for port in count(FIRST_PORT + 1) if port not in taken)
+    port = next(filter(machine.is_port_free, untaken))
     addresses = {"--listen": "0.0.0.0:", **others}
     new: dict[str, str] = {
         name: f"{addresses[name].rpartition(':')[0]}:{port}"
@@ -247,14 +241,14 @@ def _give_port(machine: Machine, settings: Path) -> None:
     mine = _options(settings)
     words = [f"{name} {value}" for name, value in new.items() if name not in mine]
     line = f"{' '.join(words)} {_setting(settings, _OPTIONS)}".strip()
-    _set_options(settings, line)
+    config_files.change_settings(settings, {_OPTIONS: line})
 
 
 def _give_class(machine: Machine, settings: Path, device_class: str) -> None:
     options = _setting(settings, _OPTIONS) or _setting(machine.settings_file, _OPTIONS)
     others = re.sub(r"\s*--class[= ]\s*\S+", "", options)
     line = f"{others} --class {device_class}".strip()
-    _set_options(settings, line)
+    config_files.change_settings(settings, {_OPTIONS: line})
 
 
 def _options(file: Path) -> dict[str, str]:
@@ -270,8 +264,3 @@ def _options(file: Path) -> dict[str, str]:
 def _setting(file: Path, name: str) -> str:
     """Return a value as the services get it; empty if it is not set. Raises UsageError."""
     return read_file(file).checked().get(name, "")
-
-
-def _set_options(file: Path, options: str) -> None:
-    text = config_files.with_settings(config_files.read(file), {_OPTIONS: options})
-    config_files.save(file, text)

@@ -26,7 +26,7 @@ ADMITTED_S = 120.0
 
 def check_storage_host(machine: Machine, where: Where) -> None:
     """Raise UsageError if this host cannot have drives in a cluster."""
-    if machine.identity is not None and machine.identity.me.role is not Role.NODE:
+    if machine.role not in (None, Role.NODE):
         raise UsageError(
             "this host joined without storage: run `sheepctl leave`, then join with the command"
             " from `sheepctl cluster token` and --drive"

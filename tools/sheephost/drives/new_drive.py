@@ -148,9 +148,8 @@ def _plan_new_encrypted(
             " name a whole drive or a partition, such as with --drive /dev/sdb"
         )
     if host_plan.header_of(machine, drive):
-        return plan_encryption(
-            machine, drive, encryption, "its encryption is unfinished", is_harmless=True
-        )
+        what = "its encryption is unfinished"
+        return plan_encryption(machine, drive, encryption, what, is_harmless=True)
     if not host_plan.is_formatted(machine, drive):
         found = devices.formatting(machine, drive)
         return plan_encryption(
@@ -180,9 +179,8 @@ def plan_encryption(
     `what`, `is_harmless` and `node` describe its content, as in `Erasure`.
     """
     encrypted_drives.check_host(machine)
-    erasure = replace(
-        devices.formatting(machine, drive), what=what, is_harmless=is_harmless, node=node
-    )
+    found = devices.formatting(machine, drive)
+    erasure = replace(found, what=what, is_harmless=is_harmless, node=node)
     _check_size(erasure, SMALLEST_BYTES + _LUKS_HEADER_BYTES)
     note = "It will be encrypted."
     if encrypted_drives.may_have_plain_data(host_plan.header_of(machine, drive)):
@@ -209,18 +207,14 @@ def prove_unneeded(plan: Plan, session: Session | OpenSession, advice: str) -> l
 
 def before_mount(machine: Machine, drive: Path, plan: Plan, encryption: Encryption) -> list[Step]:
     """Return the step that encrypts a drive, if its plan from `plan_drive` calls for that."""
-    if not (
-        any(each.is_format for each in plan.erases) and _must_encrypt(machine, drive, encryption)
-    ):
+    is_formatted_anew = any(each.is_format for each in plan.erases)
+    if not (is_formatted_anew and _must_encrypt(machine, drive, encryption)):
         return []
 
     def encrypt() -> None:
         header = host_plan.header_of(machine, drive)
-        if not (
-            header
-            or host_plan.needs_format(machine, drive)
-            or host_plan.is_formatted(machine, drive)
-        ):
+        is_known = header or host_plan.needs_format(machine, drive)
+        if not (is_known or host_plan.is_formatted(machine, drive)):
             raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
         is_sampled = any(each.is_only_sampled for each in plan.erases)
         encrypted_drives.encrypt(

@@ -18,6 +18,7 @@ from pathlib import Path
 from sheepfs.core.errors import TerminalError
 from sheepfs.runtime import durable
 from sheepfs.runtime.host_settings import BYTE_ORDER_MARK
+from sheephost.machine.files import explaining
 
 _NEW_FILE_MODE = 0o644
 _CONTENT_HASHES = {"security.ima", "security.evm"}
@@ -108,7 +109,7 @@ def save(path: Path, text: str) -> None:
     """Durably change the content of a file, and nothing else of it. Raises TerminalError."""
     file = Path(os.path.realpath(path))
     data = text.encode("utf-8", "surrogateescape")
-    try:
+    with explaining(f"cannot write {path}"):
         old = file.stat() if file.exists() else None
         if old and not stat.S_ISREG(old.st_mode):
             raise TerminalError(f"cannot write {path}: it is not a regular file")
@@ -122,8 +123,16 @@ def save(path: Path, text: str) -> None:
             durable.sync_name(new)
             _overwrite(file, data)
             new.unlink()
-    except OSError as error:
-        raise TerminalError(f"cannot write {path}: {error.strerror}") from error
+
+
+def add_line(path: Path, line: str) -> None:
+    """Add a line at the end of a file. Raises TerminalError."""
+    save(path, with_line(read(path), line))
+
+
+def change_settings(path: Path, settings: Mapping[str, str]) -> None:
+    """Change some values in a file of NAME=VALUE lines. Raises TerminalError."""
+    save(path, with_settings(read(path), settings))
 
 
 def _write_private_copy(file: Path, data: bytes) -> Path:

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from sheepfs.core.errors import TerminalError
+from sheepfs.core.errors import SheepError, TerminalError
 from sheepfs.runtime import durable
+
+
+@contextmanager
+def explaining(failure: str, kind: type[SheepError] = TerminalError) -> Iterator[None]:
+    """Turn the block's OSError into a `kind` that reads `failure: the system's reason`."""
+    try:
+        yield
+    except OSError as error:
+        raise kind(f"{failure}: {error.strerror}") from error
 
 
 def sync(*paths: Path) -> None:
     """Make those of these files and directories that exist durable. Raises TerminalError."""
     for path in filter(Path.exists, paths):
-        try:
+        with explaining(f"cannot sync {path}"):
             durable.sync(path)
-        except OSError as error:
-            raise TerminalError(f"cannot sync {path}: {error.strerror}") from error
 
 
 def write(path: Path, text: str, mode: int = 0o644) -> None:
@@ -23,10 +32,8 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
     For a file that the administrator edits too, use `config_files.save`.
     """
     new = path.with_name(f".{path.name}.new")
-    try:
+    with explaining(f"cannot write {path}"):
         durable.make_directories(path.parent)
         new.write_text(text)
         new.chmod(mode)
         durable.replace(new, path)
-    except OSError as error:
-        raise TerminalError(f"cannot write {path}: {error.strerror}") from error

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import trio
 
-from sheepfs.core.errors import TerminalError
 from sheepfs.runtime.feedback import note
+from sheephost.machine.files import explaining
 
 _LOCK_POLL_S = 0.2
 _WAITING = "waiting for another sheepctl command that changes this host"
@@ -41,10 +41,8 @@ async def exclusively_async(path: Path) -> AsyncIterator[None]:
 @contextmanager
 def lock_file(path: Path) -> Iterator[int]:
     """Yield a descriptor for `try_to_lock`. The lock ends with the block. Raises TerminalError."""
-    try:
+    with explaining(f"cannot open {path}"):
         lock = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError as error:
-        raise TerminalError(f"cannot open {path}: {error.strerror}") from error
     try:
         yield lock
     finally:

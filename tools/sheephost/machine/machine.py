@@ -25,13 +25,14 @@ from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.session import Session, Where
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.keys import Keys
+from sheepfs.identity.roles import Role
 from sheepfs.metadata import etcd_probe
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.store import Endpoint
 from sheepfs.mount import keeper, mountpoint, openers
 from sheepfs.net.transport import TCP
 from sheepfs.runtime import mountinfo
-from sheephost.machine.files import sync
+from sheephost.machine.files import explaining, sync
 from sheephost.machine.paths import Paths
 from storaged.membership import drive_report
 
@@ -148,10 +149,8 @@ class Machine(Paths):
     def run(self, *command: str | Path, **environment: str) -> str:
         """Run a program and return what it prints. Raises TerminalError: it fails or is missing."""
         line = list(map(str, command))
-        try:
+        with explaining(f"cannot run {line[0]}"):
             done = self.execute(line, environment)
-        except OSError as error:
-            raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
         if done.returncode:
             lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
             reason = lines[-1] if lines else "no reason given"
@@ -214,10 +213,8 @@ class Machine(Paths):
         """Return the address from which this host talks to another one. Raises TerminalError."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            try:
+            with explaining(f"there is no route to {host}"):
                 sock.connect((host, _ANY_PORT))  # It sends nothing.
-            except OSError as error:
-                raise TerminalError(f"there is no route to {host}: {error.strerror}") from error
             return str(sock.getsockname()[0])
 
     def listens(self, host: str, port: int) -> bool:
@@ -259,6 +256,11 @@ class Machine(Paths):
     def identity(self) -> Identity | None:
         """With which it connects; None if it uses no certificate."""
         return TCP.identity
+
+    @property
+    def role(self) -> Role | None:
+        """That of its certificate, if it uses one."""
+        return self.identity.me.role if self.identity else None
 
     def use_identity(self, directory: Path) -> None:
         """Use the identity in a directory for all later connections. Raises UsageError."""

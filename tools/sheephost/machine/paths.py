@@ -60,3 +60,11 @@ class Paths:
         self.setup_lock = root / "run/sheepctl-setup.lock"
         self.restart_lock = root / "run/sheepctl-restart.lock"
         self.encrypt_lock = root / "run/sheepctl-encrypt.lock"
+
+    def enabled_units(self, *patterns: str) -> set[str]:
+        """Return the units with such names that have a link which starts them at boot."""
+        return {link.name for each in patterns for link in self.local_units.glob(f"*.wants/{each}")}
+
+    def unit_files(self, name: str) -> list[Path]:
+        """Return the files with this name in `unit_dirs`, the one that systemd uses first."""
+        return [top / name for top in self.unit_dirs if (top / name).exists()]

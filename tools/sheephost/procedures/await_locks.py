@@ -18,8 +18,8 @@ import math
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -50,8 +50,7 @@ GROUPS_POLL_S = 2.0
 SAY_EVERY_S = 15.0
 
 
-@dataclass(frozen=True, slots=True)
-class Awaited:
+class Awaited(NamedTuple):
     """The mount's real path, and why guests may still fail to start."""
 
     mount: str

@@ -212,10 +212,8 @@ async def _plan_addition(
     plan = await plan_drive(
         machine, drive, place, cluster, removed, encryption, is_urgent=is_urgent
     )
-    first = [
-        *prove_unneeded(plan, session, ACCEPT_LOSS),
-        *before_mount(machine, drive, plan, encryption),
-    ]
+    first = prove_unneeded(plan, session, ACCEPT_LOSS)
+    first += before_mount(machine, drive, plan, encryption)
     return replace(plan, steps=[*first, *prepare, *plan.steps, start])
 
 
@@ -257,13 +255,12 @@ def _unfinished_place(machine: Machine, drive: Path) -> Path | None:
 
 
 async def _plan_cleanup(machine: Machine, place: Path) -> Plan:
+    is_running = host_plan.is_running(machine, place)
     return Plan(
         [host_disks.stop_daemon(machine, place), host_disks.release_place(machine, place)],
         warnings=[f"{place} has a node's data."] if host_plan.has_node(place) else [],
         notes=[f"The cluster knows no node at {place}. Nothing there is erased."],
-        refusals=[f"the node at {place} is running"]
-        if host_plan.is_running(machine, place)
-        else [],
+        refusals=[f"the node at {place} is running"] if is_running else [],
     )
 
 

@@ -38,15 +38,7 @@ from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.runtime.feedback import note
 from sheepfs.runtime.feedback import steps as counted
 from sheephost.devices import encrypted_drives
-from sheephost.drives import drive_conversion, host_disks
-from sheephost.drives.conversion_check import (
-    find_damage,
-    find_obstacles,
-    groups_short_of_copies,
-    plan_absence,
-    recovering,
-    why_no_drain,
-)
+from sheephost.drives import conversion_check, drive_conversion, host_disks
 from sheephost.drives.drive_conversion import header_uuid
 from sheephost.drives.drive_sealing import Encryption, read_encryption, try_to_seal
 from sheephost.drives.host_nodes import check_storage_host, find_node, own_place, wait_admitted
@@ -181,11 +173,10 @@ class Conversion:
             is_intact = not host_plan.header_of(machine, device)
             departure = Plan(refusals=await self._reasons_to_keep(view) if is_intact else [])
         erasure = self._plan_erasure(device, place)
-        title = f"start a new node on {device}"
-        start = _on_host(machine, title, partial(_start, machine, device, place))
+        start = Step(f"start a new node on {device}", partial(_start, machine, device, place))
         return replace(
             erasure,
-            steps=[take, *departure.steps, *erasure.steps, start, finish],
+            steps=[take, *departure.steps, *erasure.steps, _on_host(machine, start), finish],
             warnings=departure.warnings,
             notes=[*erasure.notes, *departure.notes],
             refusals=[*departure.refusals, *erasure.refusals],
@@ -202,7 +193,7 @@ class Conversion:
         if place is None or node not in view.map.nodes:
             return Plan(refusals=[f"node {node} is not in the cluster, or not set up on this host"])
         wish = await _wish_of(self._session, node)
-        lasting, passing = await find_obstacles(view, node)
+        lasting, passing = await conversion_check.find_obstacles(view, node)
         # A run that resumes must not refuse the recovery that its first run has caused.
         is_resumed = wish.leaves or node not in view.running
         if obstacles := lasting or ([] if is_resumed else passing):
@@ -211,8 +202,8 @@ class Conversion:
         steps = []
         if wish.device_class:
             steps.append(host_disks.set_class(self._machine, place, wish.device_class))
-        if why_no_drain(view, node):
-            plan = await plan_absence(view, node)
+        if conversion_check.why_no_drain(view, node):
+            plan = await conversion_check.plan_absence(view, node)
             steps.append(self._proof.step)
             steps.append(Step(f"stop and remove node {node}", partial(self._drop, place)))
         else:
@@ -229,7 +220,7 @@ class Conversion:
 
     async def _reasons_to_keep(self, view: ClusterView) -> list[str]:
         kept = f"the drive of node {self._old.id} is not erased, since a rescue may need it"
-        return [f"{kept}: {damage}" for damage in (await find_damage(view))[:1]]
+        return [f"{kept}: {damage}" for damage in (await conversion_check.find_damage(view))[:1]]
 
     async def _check_unneeded(self) -> None:
         if reasons := await self._reasons_to_keep(await ClusterView.read(self._session)):
@@ -256,18 +247,18 @@ class Conversion:
         plan = plan_encryption(
             machine, device, self._encryption, what, is_harmless=bool(header), node=node
         )
-        steps = [_on_host(machine, *host_disks.stop_daemon(machine, place))] if place else []
+        steps = [_on_host(machine, host_disks.stop_daemon(machine, place))] if place else []
         if has_data:
             steps.append(self._proof.step)
         if not header:
             give_up = partial(drive_conversion.give_up_file_system, machine, device, self._old)
             title = f"unmount {device}, and give it a LUKS header"
-            steps.append(_on_host(machine, title, give_up, check=self._check_unneeded))
+            steps.append(_on_host(machine, Step(title, give_up), check=self._check_unneeded))
         if place:
-            unlist = partial(host_plan.unlist, machine, place)
-            steps.append(_on_host(machine, f"remove its old line from {machine.fstab}", unlist))
+            title = f"remove its old line from {machine.fstab}"
+            steps.append(_on_host(machine, Step(title, partial(host_plan.unlist, machine, place))))
         encrypt = partial(self._encrypt, device)
-        steps.append(_on_host(machine, f"overwrite and encrypt {device}", encrypt))
+        steps.append(_on_host(machine, Step(f"overwrite and encrypt {device}", encrypt)))
         mounts = drive_conversion.other_mounts(machine, device, place)
         refusals = [f"{device} is also mounted at {path}: unmount that first" for path in mounts]
         return replace(plan, steps=steps, refusals=[*plan.refusals, *refusals])
@@ -313,7 +304,7 @@ class Conversion:
         while True:
             await self._keep_turn()
             view = await ClusterView.read(self._session)
-            lasting, passing = await find_obstacles(view, node)
+            lasting, passing = await conversion_check.find_obstacles(view, node)
             if lasting:
                 raise TerminalError(f"node {node} stays, because {lasting[0]}")
             if not passing:
@@ -322,7 +313,7 @@ class Conversion:
                 note(told := f"waiting: {passing[0]}")
             await trio.sleep(POLL_S)
         # A disk with one copy may have been made since the plan was shown.
-        if refusals := (await plan_absence(view, node)).refusals:
+        if refusals := (await conversion_check.plan_absence(view, node)).refusals:
             raise TerminalError(refusals[0])
 
     async def _remove(self) -> None:
@@ -335,7 +326,8 @@ class Conversion:
         unit = f"{host_plan.unit_of(place)}.service"
         try:
             await self._wait_until_spare()
-            await _stop(self._machine, unit)
+            # It stays enabled: after a power cut, the node comes back by itself.
+            await trio.to_thread.run_sync(self._machine.run, "systemctl", "stop", unit)
             await self._wait_voted_out()
             await self._remove()
         except BaseException:
@@ -373,18 +365,14 @@ class Conversion:
         # A site may convert all its drives between two hourly exports.
         await copy_to_drives(self._machine, self._where)
         await _wait_well(self._machine, session, new.id)
-        if damage := await find_damage(await ClusterView.read(session)):
+        if damage := await conversion_check.find_damage(await ClusterView.read(session)):
             raise TerminalError(f"the drive is encrypted, and is node {new.id}. But {damage[0]}")
 
 
 def _on_host(
-    machine: Machine,
-    what: str,
-    do: Callable[[], object],
-    is_done: Callable[[], bool] = lambda: False,
-    check: Callable[[], Awaitable[None]] | None = None,
+    machine: Machine, step: Step, check: Callable[[], Awaitable[None]] | None = None
 ) -> Step:
-    """Return a step that changes this host. It runs in a thread, so that the lease is renewed.
+    """Wrap a step that changes this host. It runs in a thread, so that the lease is renewed.
 
     `check` may raise. It is called under the host's lock, because the wait for that can be long.
     """
@@ -393,14 +381,9 @@ def _on_host(
         async with exclusively_async(machine.setup_lock):
             if check:
                 await check()
-            await trio.to_thread.run_sync(do)
+            await trio.to_thread.run_sync(step.do)
 
-    return Step(what, locked, is_done)
-
-
-async def _stop(machine: Machine, unit: str) -> None:
-    """Stop a daemon, but leave it enabled: after a power cut, its node comes back by itself."""
-    await trio.to_thread.run_sync(machine.run, "systemctl", "stop", unit)
+    return step._replace(do=locked)
 
 
 def _start(machine: Machine, device: Path, former_place: Path | None) -> None:
@@ -445,8 +428,12 @@ async def _wait_well(machine: Machine, session: Session, node: int) -> None:
                     on_progress(held.sync, held.total)
                 if held.sync > most_groups:
                     most_groups, moved_at = held.sync, trio.current_time()
-                troubles = recovering(found) or [*(await check_restart(machine, session)).troubles]
-                if not troubles and (count := groups_short_of_copies(found, found.nodes)):
+                troubles = conversion_check.recovering(found) or [
+                    *(await check_restart(machine, session)).troubles
+                ]
+                if not troubles and (
+                    count := conversion_check.groups_short_of_copies(found, found.nodes)
+                ):
                     troubles = [f"{count} groups lack copies"]
             except NO_ANSWER as error:
                 troubles = [str(error)]

@@ -39,8 +39,7 @@ async def open_drive(
 
 def checked_header(machine: Machine, device: Path) -> luks.Header:
     """Return a drive's header. Raises UsageError if no key would let this process open it."""
-    if not machine.is_root():
-        raise UsageError("this changes the host: run it as root")
+    machine.require_root()
     if (header := host_plan.header_of(machine, device)) is None:
         raise UsageError(f"{device} is no encrypted drive. `lsblk --fs` lists those as crypto_LUKS")
     return header

@@ -32,12 +32,18 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore import etcd_alone, etcd_database, other_side
-from sheephost.restore.etcd_states import Members, hosts_in, look_at_members
+from sheephost.restore.etcd_states import Members, look_at_members
 from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
 from sheephost.restore.host_sources import HostSources, describe_unheard
 from sheephost.system import host_etcd
 from sheephost.system.enrollment import refuse_expired
-from sheephost.system.host_etcd import HostEtcd, check_room, endpoints, place_for_former_data
+from sheephost.system.host_etcd import (
+    HostEtcd,
+    check_room,
+    endpoints,
+    hosts_in,
+    place_for_former_data,
+)
 from sheephost.system.host_plan import check_address, own_address
 
 CHECK_IN_S = 10.0
@@ -137,9 +143,8 @@ async def _plan_rejoin(machine: Machine, where: Where, etcd: HostEtcd) -> Plan:
     sources = members.sources
     down = [host for host in members.others if host in voters and host not in sources]
     if members.works_here:
-        plan = await other_side.with_drives(
-            machine, Plan(notes=members.describe()), _here(where, etcd)
-        )
+        only_notes = Plan(notes=members.describe())
+        plan = await other_side.with_drives(machine, only_notes, _here(where, etcd))
         if plan.steps:
             return plan
         if sources and not down:
@@ -166,13 +171,8 @@ async def _plan_rejoin(machine: Machine, where: Where, etcd: HostEtcd) -> Plan:
         Step("start a new member with the others' data", partial(_join, etcd, sources, blockers)),
         Step("compare it with the others", partial(_compare, machine, where, etcd)),
     ]
-    plan = Plan(
-        steps,
-        warnings=warnings,
-        notes=notes,
-        last_copies=_lost_changes(witnesses),
-        remedy=f"First see which side to keep: {STATUS}",
-    )
+    last_copies, remedy = _lost_changes(witnesses), f"First see which side to keep: {STATUS}"
+    plan = Plan(steps, warnings=warnings, notes=notes, last_copies=last_copies, remedy=remedy)
     return await other_side.with_drives(machine, plan, others)
 
 
@@ -209,10 +209,9 @@ async def _plan_recovery(
             return Plan([go_on])
         return Plan(notes=["There is nothing left to recover."])
     cluster = where.cluster
-    lacks_log = not host_etcd.has_data(machine) and etcd_database.has_cluster(
-        machine.etcd_data, cluster
-    )
-    _refuse(members.why_not_recover(has_data=host_etcd.has_data(machine) or lacks_log), members)
+    has_data = host_etcd.has_data(machine)
+    lacks_log = not has_data and etcd_database.has_cluster(machine.etcd_data, cluster)
+    _refuse(members.why_not_recover(has_data=has_data or lacks_log), members)
     if lost or not is_dry_run:
         _refuse(members.why_unconfirmed(lost), members)
     member, witnesses = await etcd_alone.examine(machine, machine.identity_dir, cluster)
@@ -227,11 +226,9 @@ async def _plan_recovery(
     if last_copies:
         notes.append("This member is outdated.")
     drop_others = partial(etcd_alone.drop_other_members, machine, machine.identity_dir, cluster)
+    keep_copy = partial(etcd_alone.keep_copy, machine)
     steps = [
-        Step(
-            f"stop etcd, and copy its data to {place_for_former_data(machine)}",
-            partial(etcd_alone.keep_copy, machine),
-        ),
+        Step(f"stop etcd, and copy its data to {place_for_former_data(machine)}", keep_copy),
         Step("remove the other members", drop_others),
         Step("start etcd", etcd.start_alone),
         go_on,

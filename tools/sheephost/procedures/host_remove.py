@@ -35,7 +35,7 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.system.enrollment import certificates_of, revoke_host
-from sheephost.system.host_etcd import HostEtcd, Ports
+from sheephost.system.host_etcd import HostEtcd, Ports, hosts_in
 from sheephost.system.invitations import make_token
 from sheephost.system.known_cluster import with_current_members
 
@@ -70,7 +70,7 @@ class Removed(NamedTuple):
 
 async def host_remove(machine: Machine, operator: Operator, where: Where, name: str) -> Removed:
     """Give up the dead host with this name or address. Raises SheepError."""
-    if machine.identity is not None and machine.identity.me.role not in (Role.NODE, Role.ADMIN):
+    if machine.role not in (None, Role.NODE, Role.ADMIN):
         raise UsageError("this host's certificate does not allow that: use a host that stores data")
     where = await with_current_members(machine, where)
     async with machine.open_client(where) as client:
@@ -86,7 +86,7 @@ async def host_remove(machine: Machine, operator: Operator, where: Where, name: 
     if not (can_invite and (host.nodes or member)):
         return Removed()
     # After `metadata recover` the host has no member, but still has its place among these.
-    planned = {endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)}
+    planned = set(hosts_in(where))
     addresses = [*(member.hosts if member else ()), *planned.intersection([host.address])]
     token = await make_token(machine, where.etcd, where.cluster, Role.NODE)
     return Removed(token, addresses[0] if addresses else "")
@@ -184,11 +184,8 @@ def _steps(
     if member is None:
         return
     (first, *_) = parse_endpoints(where.etcd)
-    if (
-        machine.identity is None
-        or not where.etcd.startswith("https:")
-        or machine.missing_programs("etcdctl")
-    ):
+    is_secure = where.etcd.startswith("https:")
+    if machine.identity is None or not is_secure or machine.missing_programs("etcdctl"):
         note(f"remove {member.name} from etcd yourself, with `etcdctl member remove`")
         return
     etcd = HostEtcd(machine, "", machine.identity.directory, Ports(first.port))

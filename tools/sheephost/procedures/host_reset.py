@@ -17,7 +17,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import trio
 
@@ -41,45 +40,34 @@ from sheephost.plan.proof import Proof
 from sheephost.plan.steps import Step
 from sheephost.system import departure, host_etcd, host_plan
 from sheephost.system.enrollment import is_init_begun
-from sheephost.system.known_cluster import removed_nodes, with_current_members
+from sheephost.system.known_cluster import is_here, removed_nodes, with_current_members
 
 ASK_CLUSTER_S = 30.0
 
 
-class Reset(NamedTuple):
-    """The plan that was carried out."""
-
-    plan: Plan
-
-
-async def host_reset(machine: Machine, operator: Operator) -> Reset:
-    """Reset this host, or finish an earlier attempt. Raises SheepError."""
+async def host_reset(machine: Machine, operator: Operator) -> Plan:
+    """Reset this host, or finish an earlier attempt; return the plan. Raises SheepError."""
     machine.require_root()
     with exclusively(machine.setup_lock):
-        return Reset(await guarded(operator, partial(_plan, machine, operator.accepts_loss)))
+        return await guarded(operator, partial(_plan, machine, operator.accepts_loss))
 
 
 async def _plan(machine: Machine, accept_loss: bool) -> Plan:
     if programs := departure.programs_with_disks(machine):
         return Plan(refusals=[f"programs have disks open here: {programs}. Stop them first"])
     places = host_disks.all_places(machine)
-    absent = [
-        p
-        for p in places
-        if p in host_plan.listed_places(machine, p) and not host_plan.is_mounted(machine, p)
-    ]
+    listed = [place for place in places if place in host_plan.listed_places(machine, place)]
+    absent = [place for place in listed if not host_plan.is_mounted(machine, place)]
     stores = [place for place in places if place not in absent and host_plan.has_node(place)]
     plan = await _plan_for_cluster(machine, stores)
     # With neither nodes nor etcd, as after a purge, nothing shows that the exports are spare.
     exports = _exports(machine) if accept_loss or stores or host_etcd.is_ours(machine) else []
     steps = list(_steps(machine, places, stores, exports))
     files = [plan_erasure(machine, place) for place in stores]
-    nodes = [erasure.node for each in files for erasure in each.erases if erasure.node]
-    proof = (
-        Proof(partial(_open_cluster, machine), nodes, "reset")
-        if nodes and not plan.last_copies
-        else None
-    )
+    erases = [erasure for each in files for erasure in each.erases]
+    nodes, proof = [erasure.node for erasure in erases if erasure.node], None
+    if nodes and not plan.last_copies:
+        proof = Proof(partial(_open_cluster, machine), nodes, "reset")
     if plan.survival and stores and not accept_loss:
         stop = partial(_stop_unless_needed, machine, stores, proof)
         steps.insert(0, Step("stop its nodes, and check that others still have the data", stop))
@@ -92,16 +80,9 @@ async def _plan(machine: Machine, accept_loss: bool) -> Plan:
     if _exports(machine) and not exports:
         notes.append("The exports of the metadata are kept, unless you add --accept-loss.")
     summary = f"{machine.name()} will lose its certificate and its setup."
-    return replace(
-        plan,
-        steps=steps,
-        erases=[
-            *(erasure for each in files for erasure in each.erases),
-            *_other_erasures(machine, exports),
-        ],
-        warnings=[summary, *plan.warnings],
-        notes=notes,
-    )
+    erases += _other_erasures(machine, exports)
+    warnings = [summary, *plan.warnings]
+    return replace(plan, steps=steps, erases=erases, warnings=warnings, notes=notes)
 
 
 def _own_etcd(machine: Machine) -> str:
@@ -169,12 +150,7 @@ def _is_released(place: Path) -> bool:
 
 def _own(machine: Machine, hosts: Sequence[Host]) -> list[Host]:
     """Return the entries that stand for this host."""
-    return [
-        host
-        for host in hosts
-        if host.name == machine.name()
-        or (host.address and host_plan.own_address(machine, [host.address]))
-    ]
+    return [host for host in hosts if host.name == machine.name() or is_here(machine, host)]
 
 
 def _membership_warning(machine: Machine, hosts: Sequence[Host] | None) -> str:
@@ -205,9 +181,8 @@ def _other_erasures(machine: Machine, exported: list[Path]) -> Iterator[Erasure]
     if alerts.exists() and not _is_shared(machine, alerts):
         yield node_files.erasure_of(machine, alerts, "its copy of the alert receivers")
     if exported:
-        yield erasure_on(
-            machine, exports, "its hourly exports of the metadata", node_files.size_of(exported)
-        )
+        size_bytes = node_files.size_of(exported)
+        yield erasure_on(machine, exports, "its hourly exports of the metadata", size_bytes)
 
 
 def _is_shared(machine: Machine, directory: Path) -> bool:
@@ -250,9 +225,8 @@ def _steps(
     yield departure.end_etcd(machine)
     for place in places:
         if place in stores:
-            yield Step(
-                f"erase the node's files in {place.resolve()}", partial(_erase, machine, place)
-            )
+            what = f"erase the node's files in {place.resolve()}"
+            yield Step(what, partial(_erase, machine, place))
         yield host_disks.release_place(machine, place)
     yield Step("delete the files of its services", partial(_forget_services, machine, exported))
     yield departure.forget_cluster(machine)

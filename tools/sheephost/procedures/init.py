@@ -26,25 +26,9 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore.metadata_copies import copy_to_drives
-from sheephost.system import host_etcd
-from sheephost.system.enrollment import (
-    init_encrypts,
-    is_init_begun,
-    keep_authority,
-    make_authority,
-    note_init_encrypts,
-    refuse_second_cluster,
-)
+from sheephost.system import enrollment, host_etcd, host_plan
 from sheephost.system.host_etcd import Ports
-from sheephost.system.host_plan import (
-    HostPlan,
-    check_host,
-    check_storage,
-    has_identity,
-    metadata_hosts,
-    steps,
-    where_data_goes,
-)
+from sheephost.system.host_plan import HostPlan
 from sheephost.system.invitations import make_token
 
 
@@ -75,20 +59,20 @@ class Created(NamedTuple):
 
 async def init(machine: Machine, operator: Operator, options: Options) -> Created:
     """Create a cluster, or finish an earlier attempt. Raises SheepError."""
-    check_host(machine, runs_etcd=True)
-    refuse_second_cluster(machine)
+    host_plan.check_host(machine, runs_etcd=True)
+    enrollment.refuse_second_cluster(machine)
     check_cluster_name(options.cluster)
-    hosts, address = metadata_hosts(machine, options.hosts)
+    hosts, address = host_plan.metadata_hosts(machine, options.hosts)
     ports = _ports(machine, options.etcd_port, options.peer_port)
     plan = HostPlan(
         options.cluster, hosts, options.disk, options.mount, ports=ports, rack=options.rack,
         network=options.network,
     )  # fmt: skip
-    encrypts = options.encrypts or init_encrypts(machine)
+    encrypts = options.encrypts or enrollment.init_encrypts(machine)
     if encrypts and not options.encrypts:
         note("--encrypt still holds from the earlier attempt. `sheepctl leave` undoes that attempt")
     await guarded(operator, partial(_plan_init, machine, plan, address, Encryption(encrypts)))
-    for line in where_data_goes(machine, plan.disk).split("\n"):
+    for line in host_plan.where_data_goes(machine, plan.disk).split("\n"):
         operator.tell(line)
     if operator.is_dry_run:
         return Created(encrypts)
@@ -102,7 +86,7 @@ async def _finish(machine: Machine, plan: HostPlan, encrypts: bool) -> None:
         async with machine.open_session(plan) as session:
             await ENCRYPTION.change(session, required=True)
     async with machine.open_etcd(plan.etcd, machine.identity_dir) as store:
-        await keep_authority(machine, store, plan.cluster)
+        await enrollment.keep_authority(machine, store, plan.cluster)
     async with machine.open_session(plan) as session:
         await try_to_seal(machine, session)
         await expect_exports(session)
@@ -112,46 +96,36 @@ async def _finish(machine: Machine, plan: HostPlan, encrypts: bool) -> None:
 async def _plan_init(
     machine: Machine, plan: HostPlan, address: str, encryption: Encryption
 ) -> Plan:
-    check_storage(machine, plan.disk, plan.network)
-    for host in plan.hosts:
+    host_plan.check_storage(machine, plan.disk, plan.network)
+    for host in () if enrollment.is_init_begun(machine) else plan.hosts:
         # The etcd that Debian starts at its installation listens only on localhost.
-        if (
-            host != address
-            and not is_init_begun(machine)
-            and machine.listens(host, plan.ports.clients)
-        ):
+        if host != address and machine.listens(host, plan.ports.clients):
             raise UsageError(
                 f"etcd already runs on {host}. To join its cluster, run `sheepctl cluster token`"
                 " there. To start over, run `sheepctl host reset` there first"
             )
     drive = plan.disk or machine.first_place
-    get_identity = (
-        None if has_identity(machine) else partial(make_authority, machine, plan.cluster, address)
-    )
-    use = await plan_drive(
-        machine,
-        drive,
-        machine.first_place,
-        await _begun_cluster(machine, plan),
-        encryption=encryption,
-    )
+    certify = partial(enrollment.make_authority, machine, plan.cluster, address)
+    get_identity = None if host_plan.has_identity(machine) else certify
+    cluster = await _begun_cluster(machine, plan, drive)
+    use = await plan_drive(machine, drive, machine.first_place, cluster, encryption=encryption)
     plan = replace(plan, before_mount=before_mount(machine, drive, use, encryption))
     # Etcd gets the setting only after the last step, and a second attempt may lack the flag.
-    remember = Step(
-        "note that the cluster encrypts its drives",
-        partial(note_init_encrypts, machine),
-        partial(init_encrypts, machine),
+    record, is_recorded = (
+        partial(enrollment.note_init_encrypts, machine),
+        partial(enrollment.init_encrypts, machine),
     )
+    remember = Step("note that the cluster encrypts its drives", record, is_recorded)
     first = [remember] if encryption.is_required else []
-    return replace(use, steps=[*first, *steps(machine, plan, address, get_identity, [])])
+    return replace(use, steps=[*first, *host_plan.steps(machine, plan, address, get_identity, [])])
 
 
-async def _begun_cluster(machine: Machine, plan: HostPlan) -> str:
+async def _begun_cluster(machine: Machine, plan: HostPlan, drive: Path) -> str:
     """Return the id of the cluster for which an earlier attempt has made a node; or nothing."""
     if not (
-        is_init_begun(machine)
-        and has_identity(machine)
-        and content_of(machine, plan.disk or machine.first_place)
+        enrollment.is_init_begun(machine)
+        and host_plan.has_identity(machine)
+        and content_of(machine, drive)
     ):
         return ""
     if in_place := content_of(machine, machine.first_place):

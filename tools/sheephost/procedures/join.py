@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -13,8 +13,8 @@ from typing import NamedTuple
 from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.records import SecurityRecord
+from sheepfs.identity import files
 from sheepfs.identity.credentials import Peer, describe, is_early
-from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
 from sheepfs.identity.private_key import make_key, private_pem, public_pem
 from sheepfs.identity.roles import Role
 from sheepfs.identity.succession import checked_authorities
@@ -34,29 +34,9 @@ from sheephost.restore import restore_source, restored_host
 from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.restore.sealing import take_key
-from sheephost.system import host_etcd
-from sheephost.system.enrollment import (
-    addresses,
-    ask_for_certificate,
-    host_name,
-    read_key,
-    refuse_second_cluster,
-    revoke_host,
-)
+from sheephost.system import enrollment, host_etcd, host_plan
 from sheephost.system.host_etcd import HostEtcd, Ports, place_for_former_data
-from sheephost.system.host_plan import (
-    HostPlan,
-    check_host,
-    check_storage,
-    has_identity,
-    has_node,
-    is_mounted,
-    is_used,
-    own_address,
-    share_identity,
-    steps,
-    where_data_goes,
-)
+from sheephost.system.host_plan import HostPlan
 from sheephost.system.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
 from sheephost.system.token import Token
 
@@ -87,7 +67,7 @@ async def join(machine: Machine, operator: Operator, token: Token, options: Opti
         token.unpack(Path(directory))
         bearer = describe(Path(directory))
         keeps_data = bearer.role is Role.NODE
-        check_host(machine, keeps_data=keeps_data)
+        host_plan.check_host(machine, keeps_data=keeps_data)
         first_steps = await _check_membership(machine, token, bearer, Path(directory))
         hosts, address = _place_in_etcd(machine, token, options, bearer.role)
         cluster = await _look(machine, token, bearer, Path(directory))
@@ -107,17 +87,17 @@ async def join(machine: Machine, operator: Operator, token: Token, options: Opti
         node = node_on(machine, drive, cluster.id) if plan.keeps_data else None
         proof = prove_unneeded(approved, partial(_open_as_member, machine, plan), _KEEP_THE_DRIVE)
         first = [*proof, *before_mount(machine, drive, approved, encryption)]
-        plan = dataclasses.replace(plan, before_mount=first, before_daemon=approved.steps)
+        plan = replace(plan, before_mount=first, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
         if not operator.is_dry_run:
             get_identity = await _certificate(machine, token, bearer, address)
-        elif not has_identity(machine):
-            get_identity = partial(share_identity, machine)
+        elif not host_plan.has_identity(machine):
+            get_identity = partial(host_plan.share_identity, machine)
     others = [host for host in hosts if host != address]
-    all_steps = [*first_steps, *steps(machine, plan, address, get_identity, others)]
-    await execute(operator, dataclasses.replace(approved, steps=all_steps))
+    all_steps = [*first_steps, *host_plan.steps(machine, plan, address, get_identity, others)]
+    await execute(operator, replace(approved, steps=all_steps))
     if plan.keeps_data:
-        for line in where_data_goes(machine, plan.disk).split("\n"):
+        for line in host_plan.where_data_goes(machine, plan.disk).split("\n"):
             operator.tell(line)
     if operator.is_dry_run:
         return Joined()
@@ -135,14 +115,14 @@ def _place_in_etcd(
         raise UsageError(
             "this token is for a host that keeps no data: leave --drive and --replaces out"
         )
-    hosts = [endpoint.host.strip("[]") for endpoint in parse_endpoints(token.etcd)]
+    hosts = host_etcd.hosts_in(token)
     if options.replaced:
         hosts = _replaced(machine, hosts, options.replaced)
-    address = own_address(machine, hosts)
+    address = host_plan.own_address(machine, hosts)
     _check_part(options, hosts, address, role)
     _check_move(machine, hosts, address)
     if address is not None:
-        check_host(machine, runs_etcd=True)
+        host_plan.check_host(machine, runs_etcd=True)
     return hosts, address
 
 
@@ -155,7 +135,7 @@ async def _check_membership(
     host belongs to it.
     """
     try:
-        refuse_second_cluster(machine, token.files.get(AUTHORITY, ""))
+        enrollment.refuse_second_cluster(machine, token.files.get(files.AUTHORITY, ""))
     except UsageError:
         own = set(restore_source.own_drives(machine).values())
         with suppress(SheepError):
@@ -235,7 +215,9 @@ def _report(plan: HostPlan, cluster: KnownCluster, node: int | None) -> Iterator
 
 async def _look(machine: Machine, token: Token, bearer: Peer, unpacked: Path) -> KnownCluster:
     """Ask the cluster with the token, or with this host's certificate if the token has expired."""
-    if bearer.is_over and (not has_identity(machine) or describe(machine.identity_dir).is_over):
+    if bearer.is_over and (
+        not host_plan.has_identity(machine) or describe(machine.identity_dir).is_over
+    ):
         raise UsageError(_EXPIRED)
     machine.use_identity(machine.identity_dir if bearer.is_over else unpacked)
     return await look_at_cluster(machine, token)
@@ -250,11 +232,8 @@ def _has_its_drives(machine: Machine, disk: Path | None) -> bool:
         return False
     if disk is None:
         return machine.first_place not in all_places(machine)
-    return any(
-        is_used(machine, disk, place)
-        for place in all_places(machine)
-        if place != machine.first_place
-    )
+    others = (place for place in all_places(machine) if place != machine.first_place)
+    return any(host_plan.is_used(machine, disk, place) for place in others)
 
 
 def _services(cluster: KnownCluster, role: Role, is_witness: bool) -> list[str]:
@@ -266,16 +245,17 @@ def _services(cluster: KnownCluster, role: Role, is_witness: bool) -> list[str]:
 
 def _check_drive(machine: Machine, plan: HostPlan, cluster: KnownCluster) -> int | None:
     """Return the node that is on the drive, if any. Raises SheepError: the drive will not do."""
-    check_storage(machine, plan.disk, plan.network)
+    host_plan.check_storage(machine, plan.disk, plan.network)
+    place = machine.first_place
     own_drives = [drive for drive in cluster.absent if drive.mount_point == drive.directory != ""]
     if own_drives and not (
-        plan.disk or is_mounted(machine, machine.first_place) or has_node(machine.first_place)
+        plan.disk or host_plan.is_mounted(machine, place) or host_plan.has_node(place)
     ):
         raise UsageError(
             f"this host had a drive in the cluster: {own_drives[0].label}. Name that drive, or a"
             " new one, with --drive. `lsblk -o NAME,LABEL,SERIAL` shows today's names"
         )
-    return node_on(machine, plan.disk or machine.first_place, cluster.id)
+    return node_on(machine, plan.disk or place, cluster.id)
 
 
 async def _plan_join(
@@ -287,16 +267,14 @@ async def _plan_join(
     encryption: Encryption,
 ) -> Plan:
     storage = await _plan_storage(machine, token, plan, cluster, encryption)
-    former = (
-        HostEtcd(machine, address, machine.identity_dir).at_former_address() if address else None
-    )
-    if former is None or not host_etcd.has_data(machine):
+    former = address and HostEtcd(machine, address, machine.identity_dir).at_former_address()
+    if not (former and host_etcd.has_data(machine)):
         return storage
     note = (
         f"This host's etcd ran at {former.address}. Its data will be set aside in"
         f" {place_for_former_data(machine)}."
     )
-    return dataclasses.replace(storage, notes=[*storage.notes, note])
+    return replace(storage, notes=[*storage.notes, note])
 
 
 async def _plan_storage(
@@ -310,22 +288,14 @@ async def _plan_storage(
     if encryption.is_required:
         async with machine.open_session(token) as session:
             is_urgent = await lacks_copies(session)
-    drive = plan.disk or machine.first_place
+    drive, place = plan.disk or machine.first_place, machine.first_place
     use = await plan_drive(
-        machine,
-        drive,
-        machine.first_place,
-        cluster.id,
-        cluster.removed,
-        encryption,
-        is_urgent=is_urgent,
+        machine, drive, place, cluster.id, cluster.removed, encryption, is_urgent=is_urgent
     )
     # The drive proves that this is the same host, and not another one with the same name.
     if not cluster.has_running_node and any(drive.node == node for drive in cluster.absent):
-        revoke = Step(
-            "revoke this host's former certificate", partial(_revoke_former, machine, plan)
-        )
-        return dataclasses.replace(use, steps=[revoke])
+        revoke = partial(_revoke_former, machine, plan)
+        return replace(use, steps=[Step("revoke this host's former certificate", revoke)])
     return use
 
 
@@ -337,7 +307,7 @@ def _open_as_member(machine: Machine, plan: HostPlan) -> AbstractAsyncContextMan
 
 async def _revoke_former(machine: Machine, plan: HostPlan) -> None:
     async with _open_as_member(machine, plan) as session:
-        await revoke_host(machine, session, host_name(machine))
+        await enrollment.revoke_host(machine, session, enrollment.host_name(machine))
 
 
 def _check_part(options: Options, hosts: list[str], address: str | None, role: Role) -> None:
@@ -387,7 +357,7 @@ async def _certificate(
     """
     mine: Peer | None = None
     with suppress(UsageError):
-        if has_identity(machine) and not is_early(machine.identity_dir):
+        if host_plan.has_identity(machine) and not is_early(machine.identity_dir):
             mine = describe(machine.identity_dir)
     if bearer.is_over:
         if mine is None or mine.is_over:
@@ -400,29 +370,34 @@ async def _certificate(
         # A certificate that etcd also uses must name the host's address.
         if mine is not None and is_valid and address in (None, *mine.addresses):
             return None
-        security = await session.setting("security", SecurityRecord())
+        security, known_at = (
+            await session.setting("security", SecurityRecord()),
+            enrollment.addresses(address),
+        )
         if mine is not None and is_valid and mine.role is bearer.role:
             # Keep this host's id: a new one would leave the old identity behind.
             machine.use_identity(machine.identity_dir)
-            own = public_pem(read_key(machine.identity_dir))
-            new = await ask_for_certificate(machine, session, own, known_at=addresses(address))
-            return partial(replace, machine.identity_dir / CERTIFICATE, new)
-        certificate = await ask_for_certificate(
+            own = public_pem(enrollment.read_key(machine.identity_dir))
+            new = await enrollment.ask_for_certificate(machine, session, own, known_at=known_at)
+            return partial(files.replace, machine.identity_dir / files.CERTIFICATE, new)
+        certificate = await enrollment.ask_for_certificate(
             machine,
             session,
             public_pem(key),
-            host_name(machine),
-            addresses(address),
+            enrollment.host_name(machine),
+            known_at,
             security.trusted,
         )
     # The authority may have been rotated since the token was made.
     assert session.store.identity is not None
-    authorities = checked_authorities(security, session.store.identity) or token.files[AUTHORITY]
+    authorities = (
+        checked_authorities(security, session.store.identity) or token.files[files.AUTHORITY]
+    )
     return partial(_replace, machine, private_pem(key), certificate, authorities.encode())
 
 
 def _replace(machine: Machine, key: bytes, certificate: bytes, authorities: bytes) -> None:
-    for file in (KEY, CERTIFICATE):
+    for file in (files.KEY, files.CERTIFICATE):
         (machine.identity_dir / file).unlink(missing_ok=True)
-    write_identity(machine.identity_dir, key, certificate, authorities)
-    share_identity(machine)
+    files.write_identity(machine.identity_dir, key, certificate, authorities)
+    host_plan.share_identity(machine)

@@ -8,7 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -36,19 +36,10 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Erasure, Plan
 from sheephost.plan.proof import Proof
 from sheephost.plan.steps import Step
-from sheephost.system import host_etcd
-from sheephost.system.departure import (
-    end_etcd,
-    end_mounts,
-    end_services,
-    etcd_erasure,
-    forget_cluster,
-    left_data,
-    programs_with_disks,
-)
-from sheephost.system.enrollment import give_up_certificate, host_name, is_init_begun
-from sheephost.system.host_plan import has_node, own_address
-from sheephost.system.known_cluster import removed_nodes, with_current_members
+from sheephost.system import departure, host_etcd
+from sheephost.system.enrollment import give_up_certificate, is_init_begun
+from sheephost.system.host_plan import has_node
+from sheephost.system.known_cluster import is_here, removed_nodes, this_host, with_current_members
 
 _REVOKE = "this host's certificate is revoked"
 
@@ -69,7 +60,7 @@ async def leave(machine: Machine, operator: Operator, where: Where) -> Left:
             " that you set up by hand, see `sheepctl node remove --help`"
         )
     # If there is data, the cluster may be in use even though init did not finish.
-    if is_init_begun(machine) and not left_data(machine):
+    if is_init_begun(machine) and not departure.left_data(machine):
         note("`sheepctl cluster init` did not finish here: undoing its changes")
         return await _carry_out(machine, operator, partial(_plan_unused, machine))
     if await _is_revoked(machine, where):
@@ -98,10 +89,12 @@ async def _is_revoked(machine: Machine, where: Where) -> bool:
 
 async def _plan_unused(machine: Machine) -> Plan:
     """Return the plan for a host that nothing depends on. It involves no other host."""
-    return Plan(
-        [end_mounts(machine), end_services(machine), end_etcd(machine), forget_cluster(machine)],
-        erases=_spare_etcd(machine),
-    )
+    ends = [
+        departure.end_mounts(machine),
+        departure.end_services(machine),
+        departure.end_etcd(machine),
+    ]
+    return Plan([*ends, departure.forget_cluster(machine)], erases=_spare_etcd(machine))
 
 
 async def _plan_revoked(machine: Machine) -> Plan:
@@ -110,13 +103,17 @@ async def _plan_revoked(machine: Machine) -> Plan:
     if has_drives(machine):
         plan = replace(plan, warnings=["Its nodes stop for good, and their data is not moved."])
     if host_etcd.is_ours(machine):
-        plan = replace(plan, erases=[etcd_erasure(machine)], last_copies=[METADATA])
+        plan = replace(plan, erases=[departure.etcd_erasure(machine)], last_copies=[METADATA])
     return plan
 
 
 def _spare_etcd(machine: Machine) -> list[Erasure]:
     """Describe this host's data of etcd, which others have too, or which names no disk."""
-    return [replace(etcd_erasure(machine), is_harmless=True)] if host_etcd.is_ours(machine) else []
+    return (
+        [replace(departure.etcd_erasure(machine), is_harmless=True)]
+        if host_etcd.is_ours(machine)
+        else []
+    )
 
 
 async def _carry_out(
@@ -126,7 +123,7 @@ async def _carry_out(
     begin: Callable[[Plan], Awaitable[None]] | None = None,
 ) -> Left:
     async def unless_disks_are_open() -> Plan:
-        if programs := programs_with_disks(machine):
+        if programs := departure.programs_with_disks(machine):
             raise TerminalError(
                 f"this host cannot leave yet: programs have disks open here, {programs}. Move these"
                 " virtual machines to another host, or stop them"
@@ -137,14 +134,15 @@ async def _carry_out(
     if begin:
         await begin(plan)
     await execute(operator, plan)
-    return Left(plan, [] if operator.is_dry_run else left_data(machine))
+    return Left(plan, [] if operator.is_dry_run else departure.left_data(machine))
 
 
 async def _plan(
     machine: Machine, session: Session, record: AsyncExitStack, accept_loss: bool
 ) -> Plan:
     view = await ClusterView.read(session)
-    me = _this_one(machine, view.hosts)
+    # A host of the same name at another address is not this one.
+    me = this_host(machine, [h for h in view.hosts if not h.address or is_here(machine, h)])
     if view.hosts == [me] and await view.is_empty():
         note("the cluster has no other host, and no disk: it ends with this one")
         plan = await _plan_unused(machine)
@@ -160,10 +158,9 @@ async def _plan(
         )
     down = sorted(set(me.nodes).difference(view.up(me.nodes)))
     given_up = [node for node in down if holding(view.map, node).total]
-    removed = await removed_nodes(session)
     return replace(
         plan,
-        steps=list(_in_order(machine, view, me, removed, record, accept_loss)),
+        steps=await _steps(machine, view, me, record, accept_loss),
         erases=_spare_etcd(machine),
         warnings=[f"Node {node} is down, so its copies are given up." for node in given_up],
         notes=[f"{me.name} will leave the cluster for good."],
@@ -171,37 +168,25 @@ async def _plan(
     )
 
 
-def _this_one(machine: Machine, hosts: Sequence[Host]) -> Host:
-    """Return which of the cluster's hosts this one is."""
-    here = [host for host in hosts if host.address and own_address(machine, [host.address])]
-    named = [host for host in hosts if host.name == host_name(machine) and not host.address]
-    return next(iter([*here, *named]), Host(host_name(machine), ""))
-
-
-def _in_order(
-    machine: Machine,
-    view: ClusterView,
-    me: Host,
-    removed: Collection[int],
-    record: AsyncExitStack,
-    accept_loss: bool,
-) -> Iterator[Step]:
-    session = view.session
-    yield end_mounts(machine)
+async def _steps(
+    machine: Machine, view: ClusterView, me: Host, record: AsyncExitStack, accept_loss: bool
+) -> list[Step]:
+    session, steps = view.session, [departure.end_mounts(machine)]
     if me.nodes:
-        yield Step("its data moves to other hosts", partial(empty, session, view.map, me.nodes))
-    if erasable := _erasable(machine, view, me, removed):
-        yield Proof(session, erasable, "leave").step
-    yield end_services(machine)
+        drain = partial(empty, session, view.map, me.nodes)
+        steps.append(Step("its data moves to other hosts", drain))
+    if erasable := _erasable(machine, view, me, await removed_nodes(session)):
+        steps.append(Proof(session, erasable, "leave").step)
+    steps.append(departure.end_services(machine))
     for node in me.nodes:
         forget = partial(remove, session, node, accept_loss=accept_loss)
-        yield Step(f"node {node} is removed", forget)
-    yield from _release(machine, session)
+        steps.append(Step(f"node {node} is removed", forget))
+    steps += _release(machine, session)
     if etcd := host_etcd.member_here(machine, machine.identity_dir):
         others = [each.hosts[0] for each in view.members if each.answers and not is_at(each, me)]
-        yield Step("etcd goes on without this host", partial(etcd.leave, others))
-    yield Step(_REVOKE, partial(_revoke, machine, session, me, record))
-    yield forget_cluster(machine)
+        steps.append(Step("etcd goes on without this host", partial(etcd.leave, others)))
+    revoke = Step(_REVOKE, partial(_revoke, machine, session, me, record))
+    return [*steps, revoke, departure.forget_cluster(machine)]
 
 
 async def _revoke(machine: Machine, session: Session, me: Host, record: AsyncExitStack) -> None:
@@ -219,7 +204,7 @@ def _erasable(machine: Machine, view: ClusterView, me: Host, removed: Collection
     failed = {node for node in me.nodes if view.drives[node].state in (FAILED, HANGING)}
     candidates = {*me.nodes, *removed} - failed
     nodes = []
-    for place in left_data(machine) if candidates else ():
+    for place in departure.left_data(machine) if candidates else ():
         with suppress(UsageError):  # It has failed, or is another cluster's.
             node = node_on(machine, place, view.session.config.cluster)
             if node is not None and node in candidates:
@@ -232,7 +217,7 @@ def _release(machine: Machine, session: Session, unused: Sequence[int] = ()) -> 
 
     `host reset` goes by these marks, because a host that has left cannot ask the cluster.
     """
-    places = [place for place in left_data(machine) if has_node(place)]
+    places = [place for place in departure.left_data(machine) if has_node(place)]
 
     async def mark() -> None:
         spare = {*unused, *await removed_nodes(session)}

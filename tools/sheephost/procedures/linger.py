@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from sheepfs.admin.base.session import Session, Where
-from sheepfs.admin.nodes.host_states import Host, etcd_without, is_at
+from sheepfs.admin.nodes.host_states import etcd_without, is_at
 from sheepfs.admin.nodes.hosts import hosts_with
 from sheepfs.admin.nodes.node_groups import without
 from sheepfs.admin.nodes.nodes import silent_nodes
@@ -33,9 +33,7 @@ from sheephost.plan.guard import run_plan
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
-from sheephost.system.enrollment import host_name
-from sheephost.system.host_plan import own_address
-from sheephost.system.known_cluster import with_current_members
+from sheephost.system.known_cluster import this_host, with_current_members
 
 LONGEST_S = 900.0
 """Below TimeoutStopSec of sheepfs-linger.service."""
@@ -46,8 +44,7 @@ LAST_LOOK_S = 3.0
 """For other waiting hosts to see that the guests are gone, before etcd loses its quorum."""
 
 
-@dataclass(frozen=True, slots=True)
-class Lingered:
+class Lingered(NamedTuple):
     """The disks that still need this host. With any, the time has run out."""
 
     disks: Sequence[str]
@@ -128,13 +125,12 @@ async def _look(machine: Machine, session: Session, lease: int) -> tuple[list[st
     """Announce the shutdown; return the disks that need this host, and whether etcd does."""
     found = await session.cluster_map()
     hosts = await hosts_with(session, found, await session.statuses(found), names={})
-    me = _this_one(machine, [host for host in hosts if host.address])
-    if me is None:
+    me = this_host(machine, [host for host in hosts if host.address])
+    if not me.address:
         return [], False
     stopping = session.keys.stopping
-    await session.store.commit(
-        Transaction([], [Put(stopping + me.address, me.address.encode(), lease)])
-    )
+    announcement = Put(stopping + me.address, me.address.encode(), lease)
+    await session.store.commit(Transaction([], [announcement]))
     announced = {kv.value.decode() for kv in (await session.store.list(stopping))[0]}
     going = [host for host in hosts if host.address in announced]
     # Who answers is asked afterwards: an announcement ends when its host has stopped.
@@ -152,11 +148,6 @@ async def _look(machine: Machine, session: Session, lease: int) -> tuple[list[st
     # Any disk may read cold data.
     stalls_all = is_last_of_etcd or any(pool in COLD_POOLS for pool in pools)
     return await _in_use(session, found.pools if stalls_all else pools), is_last_of_etcd
-
-
-def _this_one(machine: Machine, hosts: Collection[Host]) -> Host | None:
-    here = [host for host in hosts if own_address(machine, [host.address])]
-    return next(iter([*here, *(host for host in hosts if host.name == host_name(machine))]), None)
 
 
 async def _in_use(session: Session, pools: Collection[int]) -> list[str]:

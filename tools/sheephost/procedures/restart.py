@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
 from fnmatch import fnmatch
 from functools import partial
 from hashlib import sha256
+from typing import NamedTuple
 
 import trio
 
@@ -56,8 +56,7 @@ Obstacle = Callable[[], Awaitable[str]]
 """Returns what is in the way; an empty string if nothing is."""
 
 
-@dataclass(frozen=True, slots=True)
-class Restarted:
+class Restarted(NamedTuple):
     """The units that were restarted, or would be in a dry run, and lines about the upgrade."""
 
     units: Sequence[str]
@@ -86,7 +85,7 @@ async def restart_host(
         raise UsageError(f"nothing was restarted, because a setting is wrong: {mistakes[0]}")
     with lock_file(machine.restart_lock) as lock:
         await _wait("another restart to end", partial(_other_restart, lock), timeout_s)
-        if _role(machine) is Role.MONITOR:
+        if machine.role is Role.MONITOR:
             return await _restart_without_turn(machine, operator, timeout_s, everything)
         async with AsyncExitStack() as stack:
 
@@ -120,9 +119,8 @@ async def _restart_without_turn(
 
 async def _check_host(machine: Machine, timeout_s: float) -> None:
     """Raise TerminalError unless all enabled services run, and none is outdated."""
-    await _wait(
-        "all enabled services", partial(_absent_service, machine), min(timeout_s, STARTING_S)
-    )
+    patience_s = min(timeout_s, STARTING_S)
+    await _wait("all enabled services", partial(_absent_service, machine), patience_s)
     if again := _all_due(machine, everything=False):
         raise TerminalError(f"an update has outdated {some(again)} meanwhile: run this again")
 
@@ -153,6 +151,7 @@ class HostRestart:
         self._session = session
         self._timeout_s = timeout_s
         self._everything = everything
+        self._may_administer = machine.role is not Role.MOUNT
         self._work = Work(session, record_on(host, RESTART))
         self._turn = Turn(session, host, _machine_id(machine))
         self._patience = trio.CancelScope()
@@ -217,7 +216,7 @@ class HostRestart:
             # The trials take time, in which a node may have failed.
             await self._wait("this host's turn", self._take_turn)
         if not self.restarted:
-            await patiently(partial(upgrade.begin, self._session, _may_administer(self._machine)))
+            await patiently(partial(upgrade.begin, self._session, self._may_administer))
         # Listed anew, because the wait may have been long.
         if units := _due(self._machine, stage, self._everything):
             await self._restart(units)
@@ -294,9 +293,8 @@ class HostRestart:
         async def trouble() -> str:
             return next(iter((await check_restart(self._machine, self._session)).troubles), "")
 
-        await self._wait(
-            "the cluster to recover", partial(_look_twice, self._machine, units, trouble)
-        )
+        obstacle = partial(_look_twice, self._machine, units, trouble)
+        await self._wait("the cluster to recover", obstacle)
 
     async def _wait(self, what: str, obstacle: Obstacle) -> None:
         self._patience = trio.CancelScope()
@@ -306,7 +304,7 @@ class HostRestart:
         reports = await self._session.reports(await self._session.cluster_map())
         if left := [str(n) for n in sorted(reports) if reports[n].version != __version__]:
             return [f"These nodes do not run version {__version__}: {some(left)}."]
-        sealing = await upgrade.finish(self._session) if _may_administer(self._machine) else []
+        sealing = await upgrade.finish(self._session) if self._may_administer else []
         return [f"All storage daemons have version {__version__}.", *sealing]
 
 
@@ -364,9 +362,8 @@ async def _look_twice(
 def _due(machine: Machine, stage: Sequence[str], everything: bool) -> list[str]:
     """Return the units of a stage that are to restart. What does not run is left alone."""
     running = [each for each in running_programs.programs(machine, stage) if each.pid]
-    return [
-        each.unit for each in running if everything or running_programs.is_outdated(machine, each)
-    ]
+    is_outdated = partial(running_programs.is_outdated, machine)
+    return [each.unit for each in running if everything or is_outdated(each)]
 
 
 def _all_due(machine: Machine, everything: bool) -> list[str]:
@@ -393,11 +390,3 @@ def _machine_id(machine: Machine) -> str:
         return sha256(b"sheepfs" + machine.machine_id.read_bytes()).hexdigest()[:16]
     except OSError:
         return ""
-
-
-def _role(machine: Machine) -> Role | None:
-    return None if machine.identity is None else machine.identity.me.role
-
-
-def _may_administer(machine: Machine) -> bool:
-    return _role(machine) is not Role.MOUNT

@@ -13,7 +13,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -21,7 +20,7 @@ from typing import NamedTuple
 from sheepfs.admin.base.text import moment
 from sheepfs.core.clustermap import SECURE, ClusterMap
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.metadata_export import Export, imported, named_maps
+from sheepfs.core.metadata_export import Export, imported
 from sheepfs.identity import files
 from sheepfs.identity.authority import new_id
 from sheepfs.identity.cluster_key import ClusterKey
@@ -44,7 +43,7 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step, do_pending
 from sheephost.restore import etcd_alone, restore_source, restored_host
-from sheephost.restore.host_sources import HostSources, hosts_of
+from sheephost.restore.host_sources import HostSources, describe_counts, hosts_of
 from sheephost.restore.restore_source import Source
 from sheephost.restore.sealing import SAVE_THE_KEY
 from sheephost.system import departure, host_etcd, host_plan
@@ -58,8 +57,7 @@ _STOP = "systemctl stop 'sheepfs-*' etcd"
 _ON_OTHER_HOSTS = "Run this on each other host. After a reinstall, add --drive with its old drive."
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Options(NamedTuple):
     """What the operator has chosen. See `HostPlan` for `mount`, `rack` and `network`.
 
     Attributes:
@@ -86,14 +84,13 @@ class Restored(NamedTuple):
     token: str = ""
 
 
-async def restore(machine: Machine, operator: Operator, request: Request) -> Restored:
+async def restore(machine: Machine, operator: Operator, options: Options) -> Restored:
     """Bring the cluster back on this host. Raises SheepError."""
     host_plan.check_host(machine, runs_etcd=True)
-    source, found = _source(machine, request)
-    plan, address = _host_plan(machine, request, source)
-    await guarded(
-        operator, partial(_plan_restore, machine, source, found, plan, address, request.drives)
-    )
+    source, found = _source(machine, options)
+    plan, address = _host_plan(machine, options, source)
+    steps = list(_steps(machine, source, plan, address, options.drives))
+    await guarded(operator, partial(_plan_restore, machine, source.export, found, plan, steps))
     if operator.is_dry_run:
         return Restored()
     token = await make_token(machine, plan.etcd, plan.cluster, Role.NODE)
@@ -110,18 +107,18 @@ async def restore(machine: Machine, operator: Operator, request: Request) -> Res
     return Restored(token)
 
 
-def _source(machine: Machine, request: Request) -> tuple[Source, HostSources]:
-    key, given = request.key, request.copy
+def _source(machine: Machine, options: Options) -> tuple[Source, HostSources]:
+    key, given = options.key, options.copy
     drive_keys.offer(machine, [key] if key else [])
     begun = restore_source.unfinished(machine)
     if isinstance(given, str):
-        given = _own_copy(machine, request.drives, given)
+        given = _own_copy(machine, options.drives, given)
     if begun and given and begun.position() != given.position():
         raise UsageError("a restore from another copy has begun here: finish it without --from")
-    found = restore_source.sources_on(machine, request.drives, begun or given)
+    found = restore_source.sources_on(machine, options.drives, begun or given)
     newest = restore_source.choose(found, begun or given, key)
     imported(newest)  # This refuses a copy whose ids are used up, before anything is changed.
-    if request.without_key:
+    if options.without_key:
         return restore_source.without_secrets(machine, begun or newest), found
     return restore_source.with_secrets(machine, begun or newest, key), found
 
@@ -138,19 +135,19 @@ def _former_etcd(export: Export) -> list[tuple[str, int]]:
     return [(endpoint.host.strip("[]"), endpoint.port) for endpoint in known]
 
 
-def _host_plan(machine: Machine, request: Request, source: Source) -> tuple[HostPlan, str]:
+def _host_plan(machine: Machine, options: Options, source: Source) -> tuple[HostPlan, str]:
     """Return this host's setup without its drives, and its address."""
     export, former = source.export, _former_etcd(source.export)
     hosts = [host for host, _ in former]
-    if request.hosts:
-        hosts, _ = metadata_hosts(machine, list(request.hosts))
+    if options.hosts:
+        hosts, _ = metadata_hosts(machine, list(options.hosts))
     if (address := host_plan.own_address(machine, hosts)) is None:
         raise UsageError(
             f"etcd ran on {', '.join(hosts) or 'unknown hosts'}. Restore on one of those, or name"
             " the hosts that are to run it now: sheepctl cluster restore ADDRESS..."
         )
     port = former[0][1] if former else CLIENTS
-    if network := request.network or export.site.get("network", ""):
+    if network := options.network or export.site.get("network", ""):
         address_in(network)
     # Without these, backups and alerts would end unnoticed.
     is_used = {
@@ -158,31 +155,20 @@ def _host_plan(machine: Machine, request: Request, source: Source) -> tuple[Host
         ALERTS: any(name.startswith("alert-receivers/") for name in source.secrets),
     }
     plan = HostPlan(
-        export.name, hosts, None, request.mount, keeps_data=False,
-        ports=Ports(port, int(export.site.get("peer_port", port + 1))), rack=request.rack,
+        export.name, hosts, None, options.mount, keeps_data=False,
+        ports=Ports(port, int(export.site.get("peer_port", port + 1))), rack=options.rack,
         network=network, services=[unit for unit in is_used if is_used[unit]], is_restoring=True,
     )  # fmt: skip
     return plan, address
 
 
 async def _plan_restore(
-    machine: Machine,
-    source: Source,
-    found: HostSources,
-    plan: HostPlan,
-    address: str,
-    drives: Sequence[Path],
+    machine: Machine, export: Export, found: HostSources, plan: HostPlan, steps: Sequence[Step]
 ) -> Plan:
-    export = source.export
-    items = [each for each in named_maps(export) if not each.trashed]
-    snapshots = sum(each.is_snapshot for each in items)
-    notes = [
-        f"Cluster {export.name} is restored from its metadata of {moment(export.created)}"
-        f" (disks: {len(items) - snapshots}, snapshots: {snapshots}).",
-    ]
+    date, counts = moment(export.created), describe_counts(export)
+    notes = [f"Cluster {export.name} is restored from its metadata of {date} ({counts})."]
     if unread := sorted(set(hosts_of(export, export.cluster_map().nodes)) - {machine.name()}):
         notes.append(f"The copies of {', '.join(unread)} are compared when those drives join.")
-    steps = list(_steps(machine, source, plan, address, drives))
     is_new = restore_source.unfinished(machine) is None
     refusals = list(_local_refusals(machine)) if is_new else []
     others = await _other_hosts(machine, export, plan)
@@ -264,9 +250,8 @@ def _steps(
         partial(_begin, machine, source, HostEtcd(machine, address, machine.identity_dir)),
         lambda: restore_source.unfinished(machine) is not None,
     )
-    yield from host_plan.member_steps(
-        machine, plan, address, partial(_certify, machine, source, address), []
-    )
+    certify = partial(_certify, machine, source, address)
+    yield from host_plan.member_steps(machine, plan, address, certify, [])
     yield Step("the metadata and the secrets", partial(_fill_etcd, machine, source, plan))
     for drive in drives:
         yield Step(f"the node on {drive}", partial(_start_node, machine, drive))
@@ -284,25 +269,17 @@ def _begin(machine: Machine, source: Source, etcd: HostEtcd) -> None:
 
 def _certify(machine: Machine, source: Source, address: str) -> None:
     """Give this host a certificate. It keeps its private key, which opens its cluster key."""
-    authority, known_at = source.authority, addresses(address)
-    trusted = source.trusted
+    authority, trusted, known_at = source.authority, source.trusted, addresses(address)
+    directory, host = machine.identity_dir, host_name(machine)
     if host_plan.has_identity(machine):
-        public = read_key(machine.identity_dir).public_key()
-        new = authority.certify(
-            describe(machine.identity_dir).id, host_name(machine), public, addresses=known_at
-        )
-        files.replace(machine.identity_dir / files.AUTHORITY, trusted.encode())
-        files.replace(machine.identity_dir / files.CERTIFICATE, new)
+        public = read_key(directory).public_key()
+        new = authority.certify(describe(directory).id, host, public, addresses=known_at)
+        files.replace(directory / files.AUTHORITY, trusted.encode())
+        files.replace(directory / files.CERTIFICATE, new)
     else:
         for name in (files.KEY, files.CERTIFICATE):
-            (machine.identity_dir / name).unlink(missing_ok=True)
-        authority.issue(
-            new_id(Role.NODE),
-            host_name(machine),
-            machine.identity_dir,
-            addresses=known_at,
-            trusted=trusted,
-        )
+            (directory / name).unlink(missing_ok=True)
+        authority.issue(new_id(Role.NODE), host, directory, addresses=known_at, trusted=trusted)
     host_plan.share_identity(machine)
 
 

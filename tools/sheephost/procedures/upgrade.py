@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -36,8 +36,7 @@ Hosts = dict[str, list[int]]
 """Address of a host -> nodes there."""
 
 
-@dataclass(frozen=True, slots=True)
-class Upgraded:
+class Upgraded(NamedTuple):
     """All storage daemons have this version. `sealing` has lines about the cluster's secrets."""
 
     sealing: Sequence[str]
@@ -95,9 +94,7 @@ async def _lead_through(operator: Operator, session: Session, host: str, nodes: 
     """Wait until a host may be upgraded, and then until it is."""
     names = ", ".join(map(str, nodes))
     told = False
-    while True:
-        if not (without := await look_without(session, nodes)).may_change:
-            break
+    while (without := await look_without(session, nodes)).may_change:
         if not told:
             note(f"waiting until other nodes have what node {names} has")
             told = True

@@ -8,14 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from sheepfs.admin.backup.targets.store import in_thread
 from sheepfs.admin.base.session import Session, Where
 from sheepfs.admin.nodes.host_states import metadata_hosts
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
-from sheepfs.metadata.store import parse_endpoints
 from sheephost.drives import drive_sealing
 from sheephost.machine.machine import Machine
 from sheephost.plan.chores import outcome_of
@@ -25,16 +24,15 @@ from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.plan.unfinished import Work, record_on
 from sheephost.restore.sealing import keep_sealed
+from sheephost.system import host_etcd
 from sheephost.system.enrollment import keep_renewed, refuse_expired
-from sheephost.system.host_etcd import endpoints
 from sheephost.system.host_plan import change_settings
 
 PATIENCE_S = 1200.0
 """For one chore. A rotation may wait twice for its turn to restart etcd."""
 
 
-@dataclass(frozen=True, slots=True)
-class Upkept:
+class Upkept(NamedTuple):
     """What an upkeep has done.
 
     Attributes:
@@ -61,7 +59,7 @@ async def keep_up(
     if machine.identity is not None:
         refuse_expired(machine, machine.identity.directory)
     async with machine.open_session(where) as session:
-        run = _Upkeep(machine, session, where.etcd)
+        run = _Upkeep(machine, session, where)
         work, failure = Work(session, record_on(machine.name(), "host upkeep")), None
         try:
             async with work.running():
@@ -78,15 +76,15 @@ async def keep_up(
 
 
 class _Upkeep:
-    """One run. It gathers the fields of `Upkept`. `etcd` has the endpoints in the settings."""
+    """One run. It gathers the fields of `Upkept`. `where` is from the host's settings."""
 
-    def __init__(self, machine: Machine, session: Session, etcd: str) -> None:
+    def __init__(self, machine: Machine, session: Session, where: Where) -> None:
         self._machine = machine
         self._session = session
-        self._etcd = etcd
+        self._where = where
         self.lines: list[str] = []
         self.failed: dict[str, SheepError] = {}
-        self.metadata = [endpoint.host.strip("[]") for endpoint in parse_endpoints(etcd)]
+        self.metadata = host_etcd.hosts_in(where)
         self.is_renewed = False
         self.unsealed: dict[int, str] = {}
         self.locked: dict[int, str] = {}
@@ -115,28 +113,21 @@ class _Upkeep:
             self.failed[chore] = error
 
     async def _follow_members(self) -> None:
-        known, port = self.metadata, parse_endpoints(self._etcd)[0].port
-        members = await self._session.store.members()
+        known, members = self.metadata, await self._session.store.members()
         # Endpoints that `sheepctl join` did not write are the operator's: leave them alone.
-        is_ours = self._etcd == endpoints(known, port)
+        is_ours = host_etcd.is_set_up_by_sheepctl(self._where)
         hosts = metadata_hosts(known, members) if is_ours else known
         if hosts is not known:
-            await in_thread(
-                change_settings, self._machine, {"SHEEPFS_ETCD": endpoints(hosts, port)}
-            )
+            etcd = host_etcd.on_hosts(self._where, hosts).etcd
+            await in_thread(change_settings, self._machine, {"SHEEPFS_ETCD": etcd})
             self.metadata = list(hosts)
             self.lines.append(f"metadata is on {', '.join(hosts)} now")
 
     async def _renew(self, now: bool) -> None:
-        if self._machine.identity is not None:
-            self.is_renewed = await keep_renewed(
-                self._machine, self._session, self._machine.identity, now=now
-            )
-        self.lines.append(
-            "this host's certificate is renewed"
-            if self.is_renewed
-            else "no certificate needs renewal"
-        )
+        if (identity := self._machine.identity) is not None:
+            self.is_renewed = await keep_renewed(self._machine, self._session, identity, now=now)
+        renewed, not_due = "this host's certificate is renewed", "no certificate needs renewal"
+        self.lines.append(renewed if self.is_renewed else not_due)
 
     async def _seal_secrets(self) -> None:
         self.lines += await keep_sealed(self._session)

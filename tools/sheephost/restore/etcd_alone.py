@@ -31,17 +31,11 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_identity import RUNBOOK
 from sheepfs.recovery import procedure, sources
 from sheepfs.runtime.syscalls import exchange
-from sheephost.machine.files import sync
+from sheephost.machine.files import explaining, sync
 from sheephost.machine.machine import Machine, Process
 from sheephost.restore.etcd_database import add_missing_log
 from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
 from sheephost.system import host_etcd
-from sheephost.system.host_etcd import (
-    READY_S,
-    check_room,
-    endpoints,
-    place_for_former_data,
-)
 
 _AS_ETCD = ("setpriv", "--reuid=etcd", "--regid=etcd", "--init-groups", "--pdeathsig=KILL")
 _QUOTA_BYTES = 8 << 30
@@ -70,9 +64,9 @@ async def examine(machine: Machine, identity: Path, cluster: str) -> tuple[sourc
 def keep_copy(machine: Machine) -> None:
     """Stop this host's member, and keep a copy of its data. Raises TerminalError."""
     host_etcd.stop(machine)
-    copy = _copy(machine)
+    copy, former = _copy(machine), host_etcd.place_for_former_data(machine)
     sync(*copy.rglob("*"))
-    machine.run("mv", "--no-target-directory", copy / "member", place_for_former_data(machine))
+    machine.run("mv", "--no-target-directory", copy / "member", former)
     copy.rmdir()
     sync(machine.etcd_data)
 
@@ -94,17 +88,13 @@ async def drop_other_members(machine: Machine, identity: Path, cluster: str) -> 
 
 
 def _swap_in(machine: Machine, prepared: Path) -> None:
+    member = machine.etcd_data / "member"
     try:
-        exchange(prepared, machine.etcd_data / "member")
+        exchange(prepared, member)
     except OSError:
         # The file system cannot swap names. A crash in between leaves no member, which is safe.
-        machine.run(
-            "mv",
-            "--no-target-directory",
-            machine.etcd_data / "member",
-            place_for_former_data(machine),
-        )
-        machine.run("mv", "--no-target-directory", prepared, machine.etcd_data / "member")
+        machine.run("mv", "--no-target-directory", member, host_etcd.place_for_former_data(machine))
+        machine.run("mv", "--no-target-directory", prepared, member)
     sync(machine.etcd_data)
 
 
@@ -113,7 +103,7 @@ async def _take_snapshot(machine: Machine, where: Address, data: Path) -> None:
         # After a crash, the database can have a last change that etcd has now cut from its log.
         # With a snapshot after that point, new members get the database, and not the log.
         before = _last_snapshot(data)
-        with trio.move_on_after(READY_S):
+        with trio.move_on_after(host_etcd.READY_S):
             while _last_snapshot(data) == before:
                 await store.grant(1)  # This adds an entry to the log, and changes no key.
             await store.grant(1)  # etcd syncs its log only for a new entry.
@@ -129,7 +119,7 @@ def _copy(machine: Machine) -> Path:
     """Return a data directory with a copy of the member."""
     copy = machine.etcd_data / "copy"
     shutil.rmtree(copy, ignore_errors=True)
-    check_room(machine)
+    host_etcd.check_room(machine)
     copy.mkdir(mode=0o700)
     machine.run("chown", f"--reference={machine.etcd_data / 'member'}", copy)
     machine.run("cp", "--archive", machine.etcd_data / "member", copy)
@@ -140,7 +130,7 @@ def _copy(machine: Machine) -> Path:
 async def _running(
     machine: Machine, data: Path, identity: Path, cluster: str
 ) -> AsyncIterator[Address]:
-    where = Address(endpoints(["127.0.0.1"], machine.free_local_port()), cluster)
+    where = Address(host_etcd.endpoints(["127.0.0.1"], machine.free_local_port()), cluster)
     with (
         tempfile.TemporaryFile() as log,
         _launch(machine, data, identity, where.etcd, log) as process,
@@ -173,15 +163,13 @@ def _launch(machine: Machine, data: Path, identity: Path, url: str, log: IO[byte
     line = [*_AS_ETCD, "etcd", "--force-new-cluster", *(f"--{n}={v}" for n, v in options.items())]
     # etcd 3.4 needs this variable on arm64, and ignores it elsewhere.
     environment = {"ETCD_UNSUPPORTED_ARCH": "arm64"}
-    try:
+    with explaining(f"cannot run {line[0]}"):
         return machine.launch(line, data, environment, log)
-    except OSError as error:
-        raise TerminalError(f"cannot run {line[0]}: {error.strerror}") from error
 
 
 async def _comes_up(machine: Machine, process: Process, where: Address) -> bool:
     async with machine.open_store(where) as (store, keys):
-        with trio.move_on_after(READY_S):
+        with trio.move_on_after(host_etcd.READY_S):
             while process.poll() is None:
                 with suppress(UnreachableError):
                     await store.get(keys.config)

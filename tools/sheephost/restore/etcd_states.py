@@ -15,7 +15,7 @@ from sheepfs.metadata.etcd_probe import State
 from sheepfs.metadata.store import parse_endpoints
 from sheephost.machine.machine import Machine
 from sheephost.system import host_etcd
-from sheephost.system.host_etcd import LOG_FILE_BYTES, endpoints
+from sheephost.system.host_etcd import LOG_FILE_BYTES, hosts_in, is_set_up_by_sheepctl
 
 _WITHOUT_MAJORITY = (
     "Start etcd's other hosts, and mend the network. If most members are lost for good,"
@@ -114,21 +114,11 @@ class Members(NamedTuple):
         )
 
 
-def hosts_in(where: Where) -> list[str]:
-    """Return the addresses of etcd's hosts."""
-    return [endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)]
-
-
-def is_set_up_by_sheepctl(where: Where) -> bool:
-    """Return whether etcd's endpoints are as `cluster init` writes them."""
-    return where.etcd == endpoints(hosts_in(where), parse_endpoints(where.etcd)[0].port)
-
-
 async def look_at_members(
     machine: Machine, where: Where, hosts: Sequence[str], own: str
 ) -> Members:
     """Probe etcd on some hosts, at the cluster's port."""
-    asked = parse_endpoints(endpoints(hosts, parse_endpoints(where.etcd)[0].port))
+    asked = parse_endpoints(host_etcd.on_hosts(where, hosts).etcd)
     states = await machine.probe_etcd(asked, Keys(where.cluster))
     return Members(dict(zip(hosts, states, strict=True)), own)
 
@@ -153,10 +143,8 @@ async def explain_outage(machine: Machine, where: Where) -> list[str]:
 def _why_stopped(machine: Machine, *, has_others: bool) -> str:
     with suppress(OSError):
         if shutil.disk_usage(machine.etcd_data.parent).free < LOG_FILE_BYTES:
-            return (
-                f"The file system of {machine.etcd_data} is full. Make room, and etcd starts by"
-                " itself."
-            )
+            data = machine.etcd_data
+            return f"The file system of {data} is full. Make room, and etcd starts by itself."
         if not (host_etcd.has_data(machine) or has_others):
             return "etcd's only member is empty. Bring the metadata back: sheepctl cluster restore"
         if not host_etcd.has_data(machine):

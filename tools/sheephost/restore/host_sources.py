@@ -91,11 +91,16 @@ class HostSources:
 
 
 def _contents(copy: Copy) -> str:
-    items = [each for each in named_maps(copy.export) if not each.trashed]
-    snapshots = sum(each.is_snapshot for each in items)
     date = moment(copy.export.created, TO_THE_SECOND) or "no date"
     timeline = f", {describe(copy.map.timeline)}" if copy.map.chain else ""
-    return f"{date}{timeline} (disks: {len(items) - snapshots}, snapshots: {snapshots})"
+    return f"{date}{timeline} ({describe_counts(copy.export)})"
+
+
+def describe_counts(export: Export) -> str:
+    """Say how many disks and snapshots an export has outside the trash."""
+    items = [each for each in named_maps(export) if not each.trashed]
+    snapshots = sum(each.is_snapshot for each in items)
+    return f"disks: {len(items) - snapshots}, snapshots: {snapshots}"
 
 
 def key_of(export: Export) -> str:

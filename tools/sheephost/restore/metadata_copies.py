@@ -118,9 +118,8 @@ async def back_up_everywhere(
         try:
             made = await metadata_backups.store_export(client, machine.exports_dir, site)
         except NotStoredError:
-            await _spread(
-                machine, client, await metadata_backups.full_export(client, site), to_targets
-            )
+            export = await metadata_backups.full_export(client, site)
+            await _spread(machine, client, export, to_targets)
             raise
         export = Export.decode(await trio.Path(made.file).read_bytes())
         copied = await _spread(machine, client, export, to_targets, must_pin=bool(made.pinned))
@@ -181,20 +180,14 @@ async def copy_to_drives(machine: Machine, where: Where, *, to_targets: bool = F
 
 def drives_in_use(machine: Machine) -> list[Path]:
     """Return the data directories in use. A witness may have an empty one, which is no drive."""
-    places = host_disks.all_places(machine)
-    return [
-        place
-        for place in places
-        if host_disks.is_enabled(machine, place) or host_plan.has_node(place)
-    ]
+    places, is_enabled = host_disks.all_places(machine), partial(host_disks.is_enabled, machine)
+    return [place for place in places if is_enabled(place) or host_plan.has_node(place)]
 
 
 def site_settings(machine: Machine, etcd: str) -> dict[str, str]:
     """Return the settings that a reinstalled host needs again."""
-    site = {
-        "etcd": etcd,
-        "network": read_file(machine.settings_file).values.get("SHEEPFS_NETWORK", ""),
-    }
+    network = read_file(machine.settings_file).values.get("SHEEPFS_NETWORK", "")
+    site = {"etcd": etcd, "network": network}
     if member := host_etcd.member_here(machine, machine.identity_dir):
         site["peer_port"] = str(member.ports.peers)
     return site

@@ -360,9 +360,8 @@ class Follower:
             export = await self._export_for(place)
             if needs and not needs.are_met_by(export):
                 raise TerminalError("the cluster key does not restore from a new export either")
-            await report_newer_copies(
-                self._machine, self._session
-            )  # The drive may have missed a recovery.
+            # The drive may have missed a recovery.
+            await report_newer_copies(self._machine, self._session)
             await place.call(_add_generation, place.tip, export)
 
     async def _export_for(self, place: _Place) -> Export:

@@ -71,13 +71,11 @@ async def with_drives(machine: Machine, plan: Plan, where: Where) -> Plan:
     if written and not has_nodes:
         refusals = [f"no node runs on etcd's side, so this host may have the only data: {STATUS}"]
     if drives:
-        steps.insert(
-            0, Step("stop sheepfs on this host", partial(restored_host.stop_services, machine))
-        )
+        stop = partial(restored_host.stop_services, machine)
+        steps.insert(0, Step("stop sheepfs on this host", stop))
         steps.append(Step("start sheepfs", partial(restored_host.start_services, machine)))
-    steps.append(
-        Step("wait for this host's nodes", partial(_wait_for_nodes, machine, where, nodes))
-    )
+    wait = partial(_wait_for_nodes, machine, where, nodes)
+    steps.append(Step("wait for this host's nodes", wait))
     lost = [f"what node {node} has written on {describe(written[node])}" for node in written]
     if disks:
         lost.append(f"that side's changes to {some_of(disks, MOST_NAMES)}")

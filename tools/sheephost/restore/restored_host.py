@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
 from sheepfs.admin.base.client import Client
@@ -62,10 +60,8 @@ def start_services(machine: Machine) -> None:
 
 async def update_addresses(machine: Machine, where: Where) -> None:
     """See `restore_hold.update_addresses`. This host's nodes first get time to tell theirs."""
-    started = map(
-        partial(content_of, machine),
-        filter(partial(host_plan.is_running, machine), host_disks.all_places(machine)),
-    )
+    places = host_disks.all_places(machine)
+    started = (content_of(machine, p) for p in places if host_plan.is_running(machine, p))
     nodes = [found.node for found in started if found and found.node]
     async with machine.open_store(where) as (store, keys):
         with trio.move_on_after(ANNOUNCED_S):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from sheepfs.admin.base.session import Address, Session, Where
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.admin.repair.doubts import doubtful_disks
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import SheepError, UsageError
@@ -14,19 +14,18 @@ from sheepfs.core.records import NodeWish
 from sheepfs.core.timeline import UNKNOWN, Verdict, id_of
 from sheepfs.identity.roles import REVOKED
 from sheepfs.metadata.etcd_probe import State
-from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery import admission, hold, sources
 from sheepfs.recovery.sources import Copy
 from sheephost.machine.locks import exclusively
 from sheephost.machine.machine import Machine
 from sheephost.restore import etcd_alone, etcd_database, recovery_advice, restore_source
-from sheephost.restore.etcd_states import Members, hosts_in, is_set_up_by_sheepctl, look_at_members
+from sheephost.restore.etcd_states import Members, look_at_members
 from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.host_sources import HostSources, describe_unheard, hosts_of
 from sheephost.restore.other_side import drives_elsewhere, verdict_on
 from sheephost.restore.recovery_advice import Advice, Outage, Situation
 from sheephost.system import host_etcd
-from sheephost.system.host_etcd import endpoints
+from sheephost.system.host_etcd import hosts_in, is_set_up_by_sheepctl
 
 
 class Status(NamedTuple):
@@ -39,17 +38,17 @@ class Status(NamedTuple):
 
 async def compare_metadata(machine: Machine, where: Where) -> Status:
     """Look at etcd, the nodes and this host's copies. It changes nothing. Raises SheepError."""
-    members, answering = Members({}), where.etcd
+    members, answering = Members({}), where
     if is_set_up_by_sheepctl(where):
         own = host_etcd.member_here(machine, machine.identity_dir)
         if own and not machine.is_root():
             raise UsageError("only root can read this host's copies of the metadata")
         members = await look_at_members(machine, where, hosts_in(where), own.address if own else "")
         working = [host for host, state in members.states.items() if state is State.WORKS]
-        answering = endpoints(working, parse_endpoints(where.etcd)[0].port)
-    if not answering:
+        answering = host_etcd.on_hosts(where, working)
+    if not answering.etcd:
         return Status(members, *await _without_etcd(machine, where, members))
-    async with machine.open_session(Address(answering, where.cluster)) as session:
+    async with machine.open_session(answering) as session:
         return Status(members, *await _with_etcd(machine, session, members))
 
 
@@ -57,14 +56,13 @@ async def _without_etcd(
     machine: Machine, where: Where, members: Members
 ) -> tuple[list[str], Advice]:
     lines, member = [], None
+    identity, cluster = machine.identity_dir, where.cluster
     if members.own and (
-        host_etcd.has_data(machine) or etcd_database.has_cluster(machine.etcd_data, where.cluster)
+        host_etcd.has_data(machine) or etcd_database.has_cluster(machine.etcd_data, cluster)
     ):
         try:
             with exclusively(machine.setup_lock):
-                member, witnesses = await etcd_alone.examine(
-                    machine, machine.identity_dir, where.cluster
-                )
+                member, witnesses = await etcd_alone.examine(machine, identity, cluster)
             lines += [*witnesses.describe(), *describe_unheard(member.export, witnesses.silent)]
         except SheepError as error:
             lines.append(f"This host's member cannot be used: {error}")
@@ -81,17 +79,16 @@ async def _with_etcd(
 ) -> tuple[list[str], Advice]:
     store, keys = session.store, session.keys
     # The copies and the nodes come first, so that a delay can only make etcd look newer.
-    found, witnesses = (
-        HostSources(machine, session.config.cluster),
-        await ask_witnesses(machine, session),
-    )
+    found = HostSources(machine, session.config.cluster)
+    witnesses = await ask_witnesses(machine, session)
     etcd = await sources.of_etcd(store, keys, "etcd")
     current = etcd.map
     reports = await session.reports(current)
     running = _running_elsewhere(etcd, reports, witnesses.ahead)
     waiting = await admission.diverged(store, keys)
     diverged = {one.host: one.timeline for one in waiting}
-    for drive in drives_elsewhere(machine, current):
+    elsewhere = drives_elsewhere(machine, current)
+    for drive in elsewhere:
         if verdict_on(drive, current) is Verdict.DIVERGED:
             diverged[machine.name()] = id_of(drive.past.chain)
     alive = {node.id for node in await hold.running_nodes(store, keys)}
@@ -109,9 +106,7 @@ async def _with_etcd(
         diverged,
         can_serve=len(hosts_of(etcd.export, alive)) >= len(diverged)
         and not any(one.node in awaited for one in waiting),
-        is_rolled_back=is_settled
-        and bool(witnesses.ahead)
-        and not drives_elsewhere(machine, current),
+        is_rolled_back=is_settled and bool(witnesses.ahead) and not elsewhere,
         is_outdated=bool(found.newer_than(etcd)),
         is_open=current.awaits_saved_maps,
         absent=hosts_of(etcd.export, absent),

@@ -43,9 +43,8 @@ def programs_with_disks(machine: Machine) -> str:
 
 def etcd_erasure(machine: Machine) -> Erasure:
     """Describe the erasure of this host's member of etcd."""
-    return erasure_of(
-        machine, machine.etcd_data, "etcd's data, with the names of all disks and the keys"
-    )
+    what = "etcd's data, with the names of all disks and the keys"
+    return erasure_of(machine, machine.etcd_data, what)
 
 
 def end_mounts(machine: Machine) -> Step:
@@ -59,46 +58,31 @@ def end_mounts(machine: Machine) -> Step:
 
 def end_services(machine: Machine) -> Step:
     """Return the step that stops the services that other hosts needed."""
-    return Step(
-        "its services stop",
-        partial(_end_services, machine),
-        lambda: not services(machine, *KEEPERS, FOLLOW),
-    )
+    stop = partial(_end_services, machine)
+    return Step("its services stop", stop, lambda: not services(machine, *KEEPERS, FOLLOW))
 
 
 def end_etcd(machine: Machine) -> Step:
     """Return the step that ends this host's member of etcd, without telling the other members."""
-    return Step(
-        "etcd on this host ends",
-        partial(host_etcd.end, machine),
-        lambda: not host_etcd.is_ours(machine),
-    )
+    end = partial(host_etcd.end, machine)
+    return Step("etcd on this host ends", end, lambda: not host_etcd.is_ours(machine))
 
 
 def forget_cluster(machine: Machine) -> Step:
     """Return the step that removes this host's certificate and cluster settings."""
-    return Step(
-        f"{machine.identity_dir} and settings in {machine.settings_file} are removed",
-        partial(_forget, machine),
-    )
+    what = f"{machine.identity_dir} and settings in {machine.settings_file} are removed"
+    return Step(what, partial(_forget, machine))
 
 
 def left_data(machine: Machine) -> list[Path]:
     """Return directories of storage daemons that are not empty."""
-    return sorted(
-        {
-            file.parent
-            for file in machine.first_place.parent.glob("*/*")
-            if file.name != "lost+found"
-        }
-    )
+    files = machine.first_place.parent.glob("*/*")
+    return sorted({file.parent for file in files if file.name != "lost+found"})
 
 
 def services(machine: Machine, *patterns: str) -> list[str]:
     """Return the services that are running or enabled."""
-    enabled = [
-        link.name for pattern in patterns for link in machine.local_units.glob(f"*.wants/{pattern}")
-    ]
+    enabled = machine.enabled_units(*patterns)
     states = "--state=active,activating,deactivating"
     running = machine.run("systemctl", "list-units", "--plain", "--no-legend", states, *patterns)
     return sorted({*enabled, *(line.split()[0] for line in running.splitlines() if line.strip())})
@@ -111,17 +95,11 @@ def _stop(machine: Machine, *patterns: str) -> None:
 
 def _end_services(machine: Machine) -> None:
     _stop(machine, *KEEPERS)
-    _stop(
-        machine,
-        "sheepfs-export.service",
-        FOLLOW,
-        "sheepfs-upkeep.service",
-        "sheepfs-restart.service",
-    )
+    jobs = "sheepfs-export.service", FOLLOW, "sheepfs-upkeep.service", "sheepfs-restart.service"
+    _stop(machine, *jobs)
     # No later run would clear a failure. Patterns, because the units may not be loaded.
-    machine.run(
-        "systemctl", "reset-failed", "sheepfs-export.*", "sheepfs-follow.*", "sheepfs-upkeep.*"
-    )
+    patterns = "sheepfs-export.*", "sheepfs-follow.*", "sheepfs-upkeep.*"
+    machine.run("systemctl", "reset-failed", *patterns)
 
 
 def _end_mounts(machine: Machine) -> None:

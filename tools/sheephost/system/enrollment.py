@@ -49,9 +49,8 @@ def make_authority(machine: Machine, cluster: str, address: str) -> None:
         _remove(machine.new_authority, AUTHORITY, AUTHORITY_KEY)
         authority.save(machine.new_authority)
     _remove(machine.identity_dir, KEY, CERTIFICATE)
-    authority.issue(
-        new_id(Role.NODE), host_name(machine), machine.identity_dir, addresses=addresses(address)
-    )
+    known_at = addresses(address)
+    authority.issue(new_id(Role.NODE), host_name(machine), machine.identity_dir, addresses=known_at)
     share_identity(machine)
 
 

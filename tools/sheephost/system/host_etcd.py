@@ -22,9 +22,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from sheepfs.admin.base.session import Address, Where
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.metadata.store import parse_endpoints
 from sheepfs.runtime.units import format_size
 from sheephost.machine import config_files
 from sheephost.machine.config_files import with_settings, without_settings
@@ -251,23 +253,18 @@ class HostEtcd:
             self._etcdctl(hosts, "member", "remove", f"{learner:x}")
 
     def _stopped_learners(self, hosts: Sequence[str]) -> set[int]:
-        peers = {
-            member["ID"]: urlsplit(member["peerURLs"][0])
-            for member in self.list(hosts)
-            if member.get("isLearner") and self._peer not in member["peerURLs"]
-        }
-        return {
-            n
-            for n, at in peers.items()
-            if not self._machine.listens(at.hostname or "", at.port or PEERS)
-        }
+        stopped = set()
+        for member in self.list(hosts):
+            if member.get("isLearner") and self._peer not in member["peerURLs"]:
+                peer = urlsplit(member["peerURLs"][0])
+                if not self._machine.listens(peer.hostname or "", peer.port or PEERS):
+                    stopped.add(member["ID"])
+        return stopped
 
     def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
         """Return the members that etcd on these hosts knows, as `etcdctl -w json` prints them."""
-        found: list[dict[str, Any]] = json.loads(
-            self._etcdctl(hosts, "member", "list", "--write-out=json")
-        )["members"]
-        return found
+        printed = self._etcdctl(hosts, "member", "list", "--write-out=json")
+        return list(json.loads(printed)["members"])
 
     def _start(self, others: Mapping[str, str], state: str, **more: str) -> None:
         stop(self._machine)
@@ -385,10 +382,8 @@ class HostEtcd:
 
 def has_data(machine: Machine) -> bool:
     """Return whether the member has a log and a database. A failed start makes only the latter."""
-    return (
-        any(machine.etcd_data.glob("member/wal/*.wal"))
-        and (machine.etcd_data / "member/snap/db").exists()
-    )
+    member = machine.etcd_data / "member"
+    return any(member.glob("wal/*.wal")) and (member / "snap/db").exists()
 
 
 def settle(machine: Machine) -> None:
@@ -448,11 +443,25 @@ def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
 
 
+def hosts_in(where: Where) -> list[str]:
+    """Return the addresses of etcd's hosts."""
+    return [endpoint.host.strip("[]") for endpoint in parse_endpoints(where.etcd)]
+
+
+def on_hosts(where: Where, hosts: Sequence[str]) -> Address:
+    """Return the way to the same cluster through etcd on these hosts, at the same port."""
+    return Address(endpoints(hosts, parse_endpoints(where.etcd)[0].port), where.cluster)
+
+
+def is_set_up_by_sheepctl(where: Where) -> bool:
+    """Return whether etcd's endpoints are as `cluster init` writes them."""
+    return where.etcd == on_hosts(where, hosts_in(where)).etcd
+
+
 def check_room(machine: Machine) -> None:
     """Raise TerminalError unless a second member's data fits beside that of this one."""
-    needed = 2 * LOG_FILE_BYTES + sum(
-        file.stat().st_size for file in machine.etcd_data.glob("member/*/*")
-    )
+    member_bytes = sum(file.stat().st_size for file in machine.etcd_data.glob("member/*/*"))
+    needed = 2 * LOG_FILE_BYTES + member_bytes
     place = next(path for path in (machine.etcd_data, *machine.etcd_data.parents) if path.exists())
     if shutil.disk_usage(place).free < needed:
         raise TerminalError(
@@ -506,14 +515,10 @@ def check_unit(machine: Machine) -> None:
     Another would ignore our settings and start without certificates, and `refuse_others` would not
     see whose data it has.
     """
-    units = [
-        path for directory in machine.unit_dirs if (path := directory / "etcd.service").exists()
-    ]
+    units = machine.unit_files("etcd.service")
     if not units:
         raise UsageError("there is no etcd.service here. Debian has it in etcd-server")
-    drop_ins = [
-        path for directory in machine.unit_dirs for path in directory.glob("etcd.service.d/*.conf")
-    ]
+    drop_ins = [path for top in machine.unit_dirs for path in top.glob("etcd.service.d/*.conf")]
     files = filter(Path.exists, (units[0], *drop_ins))
     text = re.sub("%[pN]", "etcd", "\n".join(path.read_text(errors="replace") for path in files))
     settings, data = machine.etcd_settings, machine.etcd_data
@@ -532,7 +537,7 @@ def check_unit(machine: Machine) -> None:
 
 def has_drop_in(machine: Machine) -> bool:
     """Return whether etcd's unit has our drop-in. A copy would hide the package's next version."""
-    return any((directory / DROP_IN).exists() for directory in machine.unit_dirs)
+    return bool(machine.unit_files(DROP_IN))
 
 
 def add_drop_in(machine: Machine) -> None:
@@ -555,11 +560,8 @@ def _has_keys(machine: Machine) -> bool:
         return False
     machine.run("systemctl", "start", "etcd")
     where = f"--endpoints=http://127.0.0.1:{CLIENTS}"
-    return bool(
-        machine.run(
-            "etcdctl", where, "get", "", "--prefix", "--limit=1", "--keys-only", ETCDCTL_API="3"
-        )
-    )
+    any_key = "get", "", "--prefix", "--limit=1", "--keys-only"
+    return bool(machine.run("etcdctl", where, *any_key, ETCDCTL_API="3"))
 
 
 def _minor_version(text: str) -> tuple[int, int]:

@@ -19,18 +19,11 @@ from sheepfs.runtime.storage_network import address_in
 from sheephost.devices import devices, encrypted_drives, luks, node_files
 from sheephost.devices.encrypted_drives import LABEL as LABEL
 from sheephost.machine import config_files
-from sheephost.machine.files import sync
+from sheephost.machine.files import explaining, sync
 from sheephost.machine.machine import Machine
 from sheephost.plan.steps import Step
-from sheephost.system.host_etcd import (
-    DEFAULT_PORTS,
-    HostEtcd,
-    Ports,
-    add_drop_in,
-    check_unit,
-    endpoints,
-    has_drop_in,
-)
+from sheephost.system import host_etcd
+from sheephost.system.host_etcd import HostEtcd, Ports
 from storaged.store import superblock
 
 USER = "sheepfs"
@@ -66,7 +59,7 @@ class HostPlan:
     mount: Path
     keeps_data: bool = True
     replaced: str = ""
-    ports: Ports = DEFAULT_PORTS
+    ports: Ports = host_etcd.DEFAULT_PORTS
     is_witness: bool = False
     rack: str | None = None
     network: str = ""
@@ -78,7 +71,7 @@ class HostPlan:
     @property
     def etcd(self) -> str:
         """As SHEEPFS_ETCD."""
-        return endpoints(self.hosts, self.ports.clients)
+        return host_etcd.endpoints(self.hosts, self.ports.clients)
 
 
 def check_host(
@@ -92,37 +85,31 @@ def check_host(
     programs = (*etcd, "sheepfs-storaged") if keeps_data else ()
     missing = machine.missing_programs("systemctl", "sheepfs", *programs)
     units = ["sheepfs-storaged@.service", "sheepfs-mount@.service", UPKEEP, EXPORT]
-    missing += [
-        u for u in units if not any((directory / u).exists() for directory in machine.unit_dirs)
-    ]
+    missing += [unit for unit in units if not machine.unit_files(unit)]
     if missing:
         raise UsageError(
             f"not installed here: {', '.join(missing)}. Debian has etcd-server and etcd-client; the"
             " packages sheepfs and sheepctl have the rest. After pip, run `sheepctl units`"
         )
     if runs_etcd:
-        check_unit(machine)
+        host_etcd.check_unit(machine)
 
 
 def check_storage(machine: Machine, disk: Path | None, network: str) -> None:
     """Raise SheepError if this host's first storage daemon could not use a drive or a network."""
     if network:
         address_in(network)
-    if (
-        disk is not None
-        and disk.absolute() != machine.first_place
-        and not is_used(machine, disk, machine.first_place)
-    ):
-        check_disk(machine, disk, machine.first_place)
+    place = machine.first_place
+    if disk is not None and disk.absolute() != place and not is_used(machine, disk, place):
+        check_disk(machine, disk, place)
 
 
 def where_data_goes(machine: Machine, disk: Path | None) -> str:
     """Say where this host's first storage daemon keeps its data."""
+    place = machine.first_place
     if disk is not None and machine.is_device(disk):
-        return (
-            f"This host stores its share of the data on {disk}, mounted at {machine.first_place}."
-        )
-    directory = (disk or machine.first_place).resolve()
+        return f"This host stores its share of the data on {disk}, mounted at {place}."
+    directory = (disk or place).resolve()
     paths = directory, *directory.parents
     top = next(path for path in paths if is_mounted(machine, path) or not path.name)
     said = f"This host stores its share of the data in {directory}"
@@ -130,7 +117,7 @@ def where_data_goes(machine: Machine, disk: Path | None) -> str:
         return f"{said}, on the file system at {top}."
     return (
         f"{said}, on the ROOT file system, which it may fill.\nTo move the data to a drive of its"
-        f" own later: sheepctl drive replace {machine.first_place} DEVICE"
+        f" own later: sheepctl drive replace {place} DEVICE"
     )
 
 
@@ -202,79 +189,61 @@ def member_steps(
         etcd = HostEtcd(machine, address, machine.identity_dir, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(machine, etcd, start), etcd.is_running)
-        yield Step(
-            "etcd's wait for the network at boot",
-            partial(add_drop_in, machine),
-            partial(has_drop_in, machine),
+        add, is_added = (
+            partial(host_etcd.add_drop_in, machine),
+            partial(host_etcd.has_drop_in, machine),
         )
+        yield Step("etcd's wait for the network at boot", add, is_added)
     yield Step(
         f"settings in {machine.settings_file}",
-        lambda: _set(machine, plan),
+        lambda: change_settings(machine, _settings(machine, plan)),
         lambda: _is_set(machine, plan),
     )
 
 
 def service_steps(machine: Machine, plan: HostPlan, address: str | None) -> Iterator[Step]:
     """Yield the rest of `steps`, which starts sheepfs's own programs."""
-    yield Step(
-        "its daily upkeep", lambda: _enable(machine, UPKEEP), lambda: _is_active(machine, UPKEEP)
-    )
+    yield _unit_step(machine, "its daily upkeep", UPKEEP)
     if address is not None or (plan.keeps_data and not plan.is_witness):
-        yield Step(
-            "hourly metadata exports",
-            lambda: _enable(machine, EXPORT),
-            lambda: _is_active(machine, EXPORT),
-        )
+        yield _unit_step(machine, "hourly metadata exports", EXPORT)
     if plan.is_witness:
         # On other hosts, the storage daemons start it.
-        yield Step(
-            "its wait at shutdown",
-            lambda: _enable(machine, LINGER),
-            lambda: _is_active(machine, LINGER),
-        )
+        yield _unit_step(machine, "its wait at shutdown", LINGER)
     else:
         yield from _storage_and_mount(machine, plan)
     for unit in plan.services:
         yield _start_client(machine, plan, f"{unit}, as on other hosts", unit)
 
 
+def _unit_step(machine: Machine, what: str, unit: str) -> Step:
+    """Return the step that starts a unit, now and at each boot."""
+    return Step(what, partial(_enable, machine, unit), partial(_is_active, machine, unit))
+
+
 def _start_client(machine: Machine, plan: HostPlan, what: str, unit: str) -> Step:
     """Return the step for a unit whose start waits until the nodes serve."""
+    step = _unit_step(machine, what, unit)
     in_background = partial(machine.run, "systemctl", "enable", "--now", "--no-block", unit)
-    start = in_background if plan.is_restoring else partial(_enable, machine, unit)
-    return Step(what, start, partial(_is_active, machine, unit))
+    return step._replace(do=in_background) if plan.is_restoring else step
 
 
 def _storage_and_mount(machine: Machine, plan: HostPlan) -> Iterator[Step]:
     if plan.keeps_data:
-        *prepare, start = _storage(machine, plan.disk)
+        *prepare, start = storage_steps(machine, plan.disk, machine.first_place)
         yield from (*plan.before_mount, *prepare, *plan.before_daemon, start)
     # systemd takes a relative path for one below /, and the unit compares it with the real one.
     mount = resolve(str(plan.mount))
-    unit = machine.run(
-        "systemd-escape", "--template=sheepfs-mount@.service", "--path", mount
-    ).strip()
-    yield _start_client(machine, plan, f"the mount at {mount}", unit)
-
-
-def _storage(machine: Machine, disk: Path | None) -> Iterator[Step]:
-    return storage_steps(machine, disk, machine.first_place)
+    unit = machine.run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount)
+    yield _start_client(machine, plan, f"the mount at {mount}", unit.strip())
 
 
 def storage_steps(machine: Machine, disk: Path | None, place: Path) -> Iterator[Step]:
     """Yield the steps that put a disk at a data directory; the last one starts its daemon."""
     if disk is not None and disk.absolute() != place:
-        yield Step(
-            f"{disk} at {place}",
-            lambda: use_disk(machine, disk, place),
-            lambda: is_used(machine, disk, place),
-        )
-    unit = unit_of(place)
-    yield Step(
-        "the storage daemon",
-        lambda: _start_daemon(machine, place, unit),
-        lambda: _is_active(machine, unit),
-    )
+        use = partial(use_disk, machine, disk, place)
+        yield Step(f"{disk} at {place}", use, partial(is_used, machine, disk, place))
+    start = partial(_start_daemon, machine, place)
+    yield Step("the storage daemon", start, partial(is_running, machine, place))
 
 
 def unit_of(place: Path) -> str:
@@ -299,21 +268,13 @@ def has_identity(machine: Machine) -> bool:
 
 def _is_shared(machine: Machine) -> bool:
     """Return whether `share_identity` got to its last change."""
-    return has_identity(machine) and bool(
-        (machine.identity_dir / KEY).stat().st_mode & stat.S_IRGRP
-    )
+    key = machine.identity_dir / KEY
+    return has_identity(machine) and bool(key.stat().st_mode & stat.S_IRGRP)
 
 
 def _add_user(machine: Machine) -> None:
-    machine.run(
-        "useradd",
-        "--system",
-        "--home-dir",
-        machine.first_place.parent,
-        "--shell",
-        "/usr/sbin/nologin",
-        USER,
-    )
+    home = machine.first_place.parent
+    machine.run("useradd", "--system", "--home-dir", home, "--shell", "/usr/sbin/nologin", USER)
 
 
 def _start_etcd(machine: Machine, etcd: HostEtcd, start: Callable[[], None]) -> None:
@@ -337,14 +298,9 @@ def _is_set(machine: Machine, plan: HostPlan) -> bool:
     return text == config_files.with_settings(text, _settings(machine, plan))
 
 
-def _set(machine: Machine, plan: HostPlan) -> None:
-    change_settings(machine, _settings(machine, plan))
-
-
 def change_settings(machine: Machine, settings: Mapping[str, str]) -> None:
     """Change some settings of this host's programs; the rest stays. Raises TerminalError."""
-    path = machine.settings_file
-    config_files.save(path, config_files.with_settings(config_files.read(path), settings))
+    config_files.change_settings(machine.settings_file, settings)
 
 
 def is_used(machine: Machine, disk: Path, place: Path) -> bool:
@@ -506,17 +462,14 @@ def use_disk(machine: Machine, disk: Path, place: Path | None = None) -> None:
         return
     if needs_format(machine, disk):
         machine.run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
-    source = (
-        encrypted_drives.attach(machine, disk)
-        if header_of(machine, disk)
-        else f"UUID={_uuid(machine, disk)}"
-    )
+    if header_of(machine, disk):
+        source = str(encrypted_drives.attach(machine, disk))
+    else:
+        source = f"UUID={_uuid(machine, disk)}"
     place.mkdir(exist_ok=True)
     if place not in listed_places(machine, disk):
         line = f"{source} {place} ext4 noatime,nofail 0 2"
-        config_files.save(
-            machine.fstab, config_files.with_line(config_files.read(machine.fstab), line)
-        )
+        config_files.add_line(machine.fstab, line)
     machine.run("systemctl", "daemon-reload")
     machine.run("mount", place)
 
@@ -537,7 +490,7 @@ def _uuid(machine: Machine, disk: Path) -> str:
     return machine.run("blkid", "-s", "UUID", "-o", "value", disk).strip()
 
 
-def _start_daemon(machine: Machine, place: Path, unit: str) -> None:
+def _start_daemon(machine: Machine, place: Path) -> None:
     place.mkdir(parents=True, exist_ok=True)
     machine.set_owner(place, USER, USER)
     if has_node(place):
@@ -545,18 +498,16 @@ def _start_daemon(machine: Machine, place: Path, unit: str) -> None:
         _give_to_user(machine, place)
     # Without its link or mount point, the daemon would come back as a new, empty node.
     sync(place, place.parent, place.parent.parent)
-    _enable(machine, unit)
+    _enable(machine, unit_of(place))
 
 
 def _give_to_user(machine: Machine, place: Path) -> None:
     """Give a node's files the owner of their directory. Other files there keep theirs."""
-    try:
+    with explaining(f"cannot change the owner in {place}"):
         owner, exports = place.stat(), place.resolve() / "metadata"
         for entry in node_files.own_entries(machine, place):
             if not entry.is_relative_to(exports):  # These are root's.
                 os.lchown(entry, owner.st_uid, owner.st_gid)
-    except OSError as error:
-        raise TerminalError(f"cannot change the owner in {place}: {error.strerror}") from error
 
 
 def _enable(machine: Machine, unit: str) -> None:

@@ -11,14 +11,15 @@ from sheepfs.admin.base.session import Address, Session, Where
 from sheepfs.admin.health.alerts.status import service_hosts
 from sheepfs.admin.nodes.drive_states import Drive
 from sheepfs.admin.nodes.drives import drives_with
-from sheepfs.admin.nodes.host_states import metadata_hosts
+from sheepfs.admin.nodes.host_states import Host, metadata_hosts
 from sheepfs.admin.nodes.nodes import all_wishes
 from sheepfs.core.clustermap import NodeState
 from sheepfs.metadata.etcd_errors import DeniedError
-from sheepfs.metadata.store import parse_endpoints
 from sheepfs.recovery.hold import running_nodes
 from sheephost.machine.machine import Machine
-from sheephost.system.host_etcd import endpoints
+from sheephost.system import host_etcd
+from sheephost.system.enrollment import host_name
+from sheephost.system.host_plan import own_address
 
 ALERTS, SCHEDULER = "sheepfs-alerts.service", "sheepfs-scheduler.service"
 
@@ -85,13 +86,24 @@ async def with_current_members(machine: Machine, where: Where) -> Address:
     A host's settings name a replaced member until the daily upkeep. A command that went by them
     would never ask the new member, and so would count it as dead.
     """
-    given = parse_endpoints(where.etcd)
-    hosts: Sequence[str] = [endpoint.host.strip("[]") for endpoint in given]
-    if where.etcd != endpoints(hosts, given[0].port):
+    if not host_etcd.is_set_up_by_sheepctl(where):
         return Address(where.etcd, where.cluster)  # The operator has set up this etcd.
     async with machine.open_session(where) as session:
         members = await session.store.members()
+    hosts: Sequence[str] = host_etcd.hosts_in(where)
     # If no member has a known address, the endpoints are aliases, which may be the only way in.
     if any(host in member.hosts for member in members for host in hosts):
         hosts = metadata_hosts(hosts, members)
-    return Address(endpoints(hosts, given[0].port), where.cluster)
+    return host_etcd.on_hosts(where, hosts)
+
+
+def is_here(machine: Machine, host: Host) -> bool:
+    """Return whether the cluster knows a host by an address that this one has."""
+    return bool(host.address and own_address(machine, [host.address]))
+
+
+def this_host(machine: Machine, hosts: Sequence[Host]) -> Host:
+    """Return which of these hosts this one is, by address or else by name; or a blank entry."""
+    here = [host for host in hosts if is_here(machine, host)]
+    named = [host for host in hosts if host.name == host_name(machine)]
+    return next(iter(here + named), Host(host_name(machine), ""))

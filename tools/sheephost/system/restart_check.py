@@ -6,7 +6,7 @@ keep a site from its security updates.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from sheepfs.admin.base.codes import ABSENCES, DOWN
@@ -14,12 +14,10 @@ from sheepfs.admin.base.finding import Finding
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.health.health import health_with
 from sheepfs.admin.nodes.etcd_health import stop_obstacles
-from sheepfs.admin.nodes.host_states import Host
 from sheepfs.admin.nodes.hosts import hosts_with
 from sheepfs.admin.nodes.nodes import say_without, silent_nodes, without_now
 from sheephost.machine.machine import Machine
-from sheephost.system.enrollment import host_name
-from sheephost.system.host_plan import own_address
+from sheephost.system.known_cluster import this_host
 
 BLOCKING = ABSENCES | {
     *("other-timeline", "adoption-due", "etcd-restored"),
@@ -62,7 +60,7 @@ async def check_restart(machine: Machine, session: Session) -> RestartCheck:
     troubles += [f"node {node} has not rejoined" for node in sorted(silent_nodes(found, reports))]
 
     hosts = await hosts_with(session, found, reports, names={})
-    me = _this_host(machine, hosts)
+    me = this_host(machine, hosts)
     after = without_now(found, reports, me.nodes)
     objections = [f"the host at {kv.value.decode()} is shutting down" for kv in stopping]
     objections += [f"{h.name} is in maintenance" for h in hosts if h.maintenance_s and h != me]
@@ -76,9 +74,3 @@ def blocking(findings: Sequence[Finding]) -> list[Finding]:
     """Return the findings that hold up a restart, muted or not."""
     codes = BLOCKING - {_LASTING[each.code] for each in findings if each.code in _LASTING}
     return [each for each in findings if each.severity == DOWN or each.code in codes]
-
-
-def _this_host(machine: Machine, hosts: Collection[Host]) -> Host:
-    here = [host for host in hosts if host.address and own_address(machine, [host.address])]
-    named = [host for host in hosts if host.name == host_name(machine)]
-    return next(iter(here + named), Host(host_name(machine), ""))

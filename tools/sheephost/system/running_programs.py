@@ -20,12 +20,7 @@ ETCD = "etcd.service"
 NODES = "sheepfs-storaged@*.service"
 MOUNTS = "sheepfs-mount@*.service"
 _SERVICES = ("follow", "scheduler", "alerts", "console", "ebs", "csi")
-STAGES = (
-    (ETCD,),
-    (NODES,),
-    (MOUNTS,),
-    tuple(f"sheepfs-{name}.service" for name in _SERVICES),
-)
+STAGES = ((ETCD,), (NODES,), (MOUNTS,), tuple(f"sheepfs-{name}.service" for name in _SERVICES))
 """Patterns of units, in the order of their restart. Each stage needs those before it."""
 _DELETED = " (deleted)"
 _INSTALLATION = Path(sheepfs.__file__).parent
@@ -60,11 +55,9 @@ def programs(machine: Machine, patterns: Sequence[str]) -> list[Program]:
 def enabled(machine: Machine, patterns: Sequence[str]) -> list[str]:
     """Return the services with such names that start at boot."""
     patterns = [each for each in patterns if each != ETCD or host_etcd.is_ours(machine)]
-    names = {link.name for each in patterns for link in machine.local_units.glob(f"*.wants/{each}")}
     # Masking a unit leaves its link.
-    return sorted(
-        name for name in names if (machine.local_units / name).resolve() != Path(os.devnull)
-    )
+    names, masked = machine.enabled_units(*patterns), Path(os.devnull)
+    return sorted(name for name in names if (machine.local_units / name).resolve() != masked)
 
 
 def is_outdated(machine: Machine, program: Program) -> bool:
@@ -81,11 +74,10 @@ def lagging_worker(machine: Machine, program: Program) -> str:
 
     A mount reports that it is ready even if a worker has kept its old process.
     """
+    mount = machine.proc / str(program.pid)
     for path, pid in _workers_of(machine, program.unit).items():
         try:
-            if not pid or _start_ticks(_process(machine, pid)) < _start_ticks(
-                _process(machine, program.pid)
-            ):
+            if not pid or _start_ticks(machine.proc / str(pid)) < _start_ticks(mount):
                 return path
         except (FileNotFoundError, ProcessLookupError):
             return path  # One of the two has just ended, so look again.
@@ -110,12 +102,8 @@ def _mount_point_of(unit: str) -> str:
     return f"/{os.fsdecode(plain)}"
 
 
-def _process(machine: Machine, pid: int) -> Path:
-    return machine.proc / str(pid)
-
-
 def _runs_replaced_code(machine: Machine, unit: str, pid: int) -> bool:
-    process = _process(machine, pid)
+    process = machine.proc / str(pid)
     try:
         return _uses_deleted_code(process) or (unit != ETCD and _predates_source(process))
     except (FileNotFoundError, ProcessLookupError):
@@ -160,7 +148,6 @@ async def start(machine: Machine, units: Sequence[str]) -> None:
 
 
 async def _systemctl(machine: Machine, verb: str, units: Sequence[str]) -> None:
-    line = ["systemctl", verb, "--", *units]
-    done = await machine.execute_async(line)
+    done = await machine.execute_async(["systemctl", verb, "--", *units])
     if done.returncode:
         raise TerminalError(" ".join(done.stderr.split()).rstrip("."))

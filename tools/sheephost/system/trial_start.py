@@ -92,11 +92,9 @@ def trial_unit(machine: Machine, unit: str, definition: str) -> str:
 def _last_output(machine: Machine) -> str:
     """Return the trial's last line. A traceback and an error message both end with the cause."""
     with suppress(OSError):
+        output = machine.trial_log.read_text(errors="replace")
         # Python draws a frame around the traceback of a group of exceptions.
-        lines = [
-            line.strip(" |+-")
-            for line in machine.trial_log.read_text(errors="replace").splitlines()
-        ]
+        lines = [line.strip(" |+-") for line in output.splitlines()]
         return printable(next(filter(None, reversed(lines)), ""))
     return ""
 

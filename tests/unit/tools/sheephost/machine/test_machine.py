@@ -11,7 +11,7 @@ from sheephost.machine.machine import Machine
 
 def test_the_fake_replaces_each_method_that_reaches_the_host():
     inherited = {name for name in vars(Machine) if not name.startswith("_")} - {*vars(FakeMachine)}
-    assert inherited == {"run", "require_root"}  # These only call other methods.
+    assert inherited == {"run", "require_root", "role"}  # These only call other methods.
     for name, real in vars(Machine).items():
         if inspect.isfunction(real) and not name.startswith("_"):
             fake = getattr(FakeMachine, name)

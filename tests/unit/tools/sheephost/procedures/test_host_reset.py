@@ -31,5 +31,5 @@ async def test_a_reset_does_not_take_missing_settings_for_no_cluster(machine, se
     machine.install().settings_file.write_bytes(settings)
     machine.write(machine.local_units / "multi-user.target.wants/sheepfs-storaged@disk1.service")
     machine.open_session = refuse
-    reset = await host_reset(machine, FakeOperator(is_dry_run=True))
-    assert "only copy" in reset.plan.warnings[1]
+    plan = await host_reset(machine, FakeOperator(is_dry_run=True))
+    assert "only copy" in plan.warnings[1]
