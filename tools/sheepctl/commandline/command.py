@@ -15,13 +15,7 @@ from typing import Any, TypeAlias
 from sheepctl.commandline.command_parser import CommandParser
 from sheepfs.core.errors import UsageError
 from sheepfs.core.pools import ANY, DEVICE_CLASSES
-from sheepfs.runtime.service import (
-    add_cluster_options,
-    added_in,
-    argument_type,
-    find_cluster,
-    find_identity,
-)
+from sheepfs.runtime import service
 
 Completer: TypeAlias = Callable[..., Iterable[str]]
 Commands: TypeAlias = "argparse._SubParsersAction[CommandParser]"
@@ -34,9 +28,9 @@ def existing(*lists: str) -> Completer:
         # Imported late: only completion needs it.
         import subprocess
 
-        etcd, cluster = find_cluster(parsed_args.etcd, parsed_args.cluster)
+        etcd, cluster = service.find_cluster(parsed_args.etcd, parsed_args.cluster)
         where = ["--etcd", etcd, "--cluster", cluster]
-        if identity := find_identity(parsed_args.identity):
+        if identity := service.find_identity(parsed_args.identity):
             where += ["--identity", str(identity)]
         return [
             name
@@ -80,7 +74,7 @@ class Argument:
     def add_to(self, parser: argparse.ArgumentParser) -> None:
         """Add it to a command."""
         action = parser.add_argument(*self._names, **self._options)
-        added_in(self._generation, action)
+        service.added_in(self._generation, action)
         action.completer = self._completer  # type: ignore[attr-defined]
 
 
@@ -132,7 +126,7 @@ def seconds(minimum: float) -> Callable[[str], float]:
             raise UsageError(f"{found:g} s: use {minimum:g} to 86400 seconds")
         return found
 
-    return argument_type(parse)
+    return service.argument_type(parse)
 
 
 def duration_in(unit: str) -> Callable[[str], float]:
@@ -143,10 +137,10 @@ def duration_in(unit: str) -> Callable[[str], float]:
 
         return round(parse_duration(text, "time", unit) / parse_duration("1", unit=unit), 9)
 
-    return argument_type(parse)
+    return service.argument_type(parse)
 
 
-@argument_type
+@service.argument_type
 def _integer(text: str) -> int:
     from sheepfs.runtime.units import MAX_INTEGER, parse_count
 
@@ -293,5 +287,5 @@ class Area:
 def where(defaults: bool) -> argparse.ArgumentParser:
     """Return the options that are accepted both before and after the command."""
     parser = argparse.ArgumentParser(add_help=False)
-    add_cluster_options(parser, None if defaults else argparse.SUPPRESS)
+    service.add_cluster_options(parser, None if defaults else argparse.SUPPRESS)
     return parser

@@ -34,11 +34,8 @@ async def alert_add(arguments: Namespace) -> int:
         hosts = await status.service_hosts(client)
     if not hosts:
         say(NO_SERVICE)
-    return answer(
-        arguments,
-        {"name": added.name, "url": added.url, "services": hosts},
-        f"Added receiver {added.name} ({added.url}). Try it: sheepctl alert test {added.name}",
-    )
+    text = f"Added receiver {added.name} ({added.url}). Try it: sheepctl alert test {added.name}"
+    return answer(arguments, {"name": added.name, "url": added.url, "services": hosts}, text)
 
 
 async def alert_list(arguments: Namespace) -> int:

@@ -12,14 +12,7 @@ from typing import Any
 import trio
 
 from sheepctl.findings import exit_code
-from sheepctl.output import (
-    answer,
-    confirm,
-    print_facts,
-    print_json,
-    print_table,
-    say,
-)
+from sheepctl.output import answer, confirm, print_facts, print_json, print_table, say
 from sheepctl.status_text import print_status
 from sheepctl.watch import watch
 from sheepfs.admin.backup.schedules.status import Report, problems_in
@@ -40,14 +33,8 @@ from sheepfs.core.names import full_name
 from sheepfs.core.node_status import Reports
 from sheepfs.core.pools import copies_in
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.runtime import units
 from sheepfs.runtime.service import go_first_without_memory
-from sheepfs.runtime.units import (
-    format_duration,
-    format_size,
-    is_unlimited,
-    parse_duration,
-    parse_rate,
-)
 
 SHOWN = 20
 """Objects of each kind that `cluster check` lists as text; JSON has all."""
@@ -309,7 +296,7 @@ def _print_findings(findings: CheckFindings) -> None:
     verdict = "maps and objects agree" if findings.clean else "NOT PROVEN TO AGREE"
     print(
         f"{findings.objects} objects, {findings.replicas} replicas,"
-        f" {format_size(findings.own_bytes)} in all: {verdict}"
+        f" {units.format_size(findings.own_bytes)} in all: {verdict}"
     )
     if findings.clean:
         print("This does not compare the data of the copies, but `sheepctl vdi check --deep` does.")
@@ -390,16 +377,16 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         changes["paused"] = bool(arguments.pause)
     if arguments.parallel is not None:
         changes["parallel"] = arguments.parallel
-    if arguments.bandwidth is not None and is_unlimited(arguments.bandwidth):
+    if arguments.bandwidth is not None and units.is_unlimited(arguments.bandwidth):
         changes["bandwidth"] = 0
     elif arguments.bandwidth is not None:
-        changes["bandwidth"] = parse_rate(arguments.bandwidth, "--bandwidth")
+        changes["bandwidth"] = units.parse_rate(arguments.bandwidth, "--bandwidth")
         if not changes["bandwidth"]:
             raise UsageError("--bandwidth 0: use --pause to stop, or 'unlimited'")
     if arguments.out_after is not None:
-        changes["out_after_s"] = parse_duration(arguments.out_after, "--out-after")
+        changes["out_after_s"] = units.parse_duration(arguments.out_after, "--out-after")
     if (peer_wait := getattr(arguments, "peer_wait", None)) is not None:
-        changes["peer_wait_s"] = parse_duration(peer_wait, "--peer-wait")
+        changes["peer_wait_s"] = units.parse_duration(peer_wait, "--peer-wait")
     RECOVERY.check(**changes)
     if changes and arguments.watch:
         raise UsageError("--watch only shows: set the limits first, then watch")
@@ -427,9 +414,10 @@ async def _show_recovery(session: Session, as_json: bool) -> bool:
             ("NODE", ">OBJECTS LEFT", ">LEFT", ">COPIED", ">RATE", ">TIME LEFT", ""),
             (
                 (
-                    *(node.node, node.objects_left, format_size(node.bytes_left)),
-                    *(format_size(node.bytes_done), f"{format_size(node.bytes_per_s)}/s"),
-                    "-" if node.left_s is None else format_duration(node.left_s),
+                    *(node.node, node.objects_left, units.format_size(node.bytes_left)),
+                    units.format_size(node.bytes_done),
+                    f"{units.format_size(node.bytes_per_s)}/s",
+                    "-" if node.left_s is None else units.format_duration(node.left_s),
                     node.waits,
                 )
                 for node in nodes
@@ -448,13 +436,13 @@ def _limits(setting: RecoveryRecord) -> dict[str, Any]:
 
 
 def _print_limits(setting: RecoveryRecord) -> None:
-    bandwidth = f"{format_size(setting.bandwidth)}/s" if setting.bandwidth else "unlimited"
+    bandwidth = f"{units.format_size(setting.bandwidth)}/s" if setting.bandwidth else "unlimited"
     print_facts(
         (
             ("limits", f"{setting.parallel} objects at once, {bandwidth}, for each node"),
             ("paused", "yes: sheepctl cluster recovery --resume" if setting.paused else "no"),
-            ("given up", f"a node that is down for {format_duration(setting.out_after_s)}"),
-            ("peer wait", f"{format_duration(setting.peer_wait_s)}, after all were down"),
+            ("given up", f"a node that is down for {units.format_duration(setting.out_after_s)}"),
+            ("peer wait", f"{units.format_duration(setting.peer_wait_s)}, after all were down"),
         )
     )
 

@@ -10,15 +10,8 @@ from sheepctl.output import print_json, print_table, say
 from sheepfs.admin.base.client import open_client
 from sheepfs.admin.base.names import find_either
 from sheepfs.admin.base.text import moment, printable, some_of
-from sheepfs.admin.health.history.charts import (
-    FIGURES,
-    LOAD_FIGURES,
-    Figure,
-    columns,
-    format_count,
-    format_latency,
-    pace,
-)
+from sheepfs.admin.health.history import charts
+from sheepfs.admin.health.history.charts import Figure
 from sheepfs.admin.health.history.history import (
     History,
     Ranked,
@@ -30,14 +23,8 @@ from sheepfs.admin.health.history.history import (
 from sheepfs.admin.health.history.traffic import get_history
 from sheepfs.core.curves import DAY, HOUR, MONTH, SPANS, CurvePoint, Span
 from sheepfs.core.errors import UsageError
+from sheepfs.runtime import units
 from sheepfs.runtime.tasks import wall_clock
-from sheepfs.runtime.units import (
-    format_duration,
-    format_size,
-    parse_count,
-    parse_period,
-    parse_since,
-)
 
 WIDTH = 60
 """Characters of a curve."""
@@ -65,16 +52,16 @@ async def _show_cluster(arguments: Namespace) -> int:
         now = client.catalog.records.clock()
         curves = await get_history(client)
     span = _SPANS[arguments.span]
-    points, full = curves[span.name], pace(curves)
+    points, full = curves[span.name], charts.pace(curves)
     if arguments.json:
         content = {"span": span.name, "step_s": span.step_s, "full_in_s": full and full.left_s}
         print_json({**content, "points": [one.content() for one in points]})
         return 0
     if not points:
-        when = "within two minutes" if span is HOUR else f"within {format_duration(span.step_s)}"
-        print(f"nothing is known yet: the storage daemons write a first point {when}")
+        wait = "two minutes" if span is HOUR else units.format_duration(span.step_s)
+        print(f"nothing is known yet: the storage daemons write a first point within {wait}")
         return 0
-    _print_curves(FIGURES, points, span, now, f"THE LAST {span.name.upper()}")
+    _print_curves(charts.FIGURES, points, span, now, f"THE LAST {span.name.upper()}")
     if full:
         print(f"the drives will be {full}")
     if max(one.worst_s for one in points) >= 1:
@@ -84,7 +71,7 @@ async def _show_cluster(arguments: Namespace) -> int:
 
 async def _show_details(arguments: Namespace) -> int:
     since, until = _period(arguments)
-    node = None if arguments.node is None else parse_count(arguments.node, "--node", least=1)
+    node = None if arguments.node is None else units.parse_count(arguments.node, "--node", least=1)
     found: History | Ranking
     async with open_client(arguments) as client:
         if arguments.top:
@@ -105,7 +92,7 @@ async def _show_details(arguments: Namespace) -> int:
     elif isinstance(found, History) and found.points:
         if not node:
             _print_episodes(name, found)
-        _print_curves(LOAD_FIGURES, found.points, found.span, found.until, period.upper())
+        _print_curves(charts.LOAD_FIGURES, found.points, found.span, found.until, period.upper())
     else:
         print(printable(f"no requests of {name} are recorded {period}"))
     return 0
@@ -120,10 +107,10 @@ def _period(arguments: Namespace) -> tuple[float, float]:
         raise UsageError(f"give either `{arguments.span}` or --since")
     until = wall_clock()
     if arguments.until is not None:
-        until = min(until, parse_period(arguments.until, "--until").start)
+        until = min(until, units.parse_period(arguments.until, "--until").start)
     if arguments.since is None:
         return until - (_SPANS[arguments.span] if is_typed else DAY).length_s, until
-    return parse_since(arguments.since, "--since"), until
+    return units.parse_since(arguments.since, "--since"), until
 
 
 def _tell_problems(problems: Mapping[int, str]) -> None:
@@ -137,17 +124,18 @@ def _print_episodes(name: str, history: History) -> None:
     verdicts = {0: "was not slower than usual", 1: "was slow once"}
     verdict = verdicts.get(count, f"was slow {count} times")
     step_s = history.span.step_s
-    recorded, first = format_duration(len(history.points) * step_s), history.points[0].at - step_s
+    recorded = units.format_duration(len(history.points) * step_s)
+    first = history.points[0].at - step_s
     print(printable(f"{name} {verdict} in {recorded} of recorded use since {moment(first)}"))
     if history.more_episodes:
         print(f"these are the {len(history.episodes)} worst; --since and --until show others")
     for one in history.episodes:
         is_same_day = moment(one.start, "%F") == moment(one.end, "%F")
         end = moment(one.end, "%H:%M") if is_same_day else moment(one.end)
+        longest = charts.format_latency(one.worst_s) if one.worst_s else "unanswered"
         print(
             f"\n{moment(one.start)} to {end} on {printable(', '.join(one.hosts))}:"
-            f" waited about {_format_wait(one.waited_s)},"
-            f" longest request {format_latency(one.worst_s) if one.worst_s else 'unanswered'}"
+            f" waited about {_format_wait(one.waited_s)}, longest request {longest}"
         )
         for cause in one.causes:
             print(f"  {printable(cause.text)}")
@@ -155,18 +143,18 @@ def _print_episodes(name: str, history: History) -> None:
 
 
 def _format_wait(seconds: float) -> str:
-    return format_duration(seconds) if seconds >= 10 else f"{seconds:.1f} s"
+    return units.format_duration(seconds) if seconds >= 10 else f"{seconds:.1f} s"
 
 
 def _print_ranking(ranking: Ranking) -> None:
     def figures(one: Ranked) -> tuple[str, ...]:
         load = one.load
         return (
-            f"{format_count(load.requests + load.flushes)}/s",
-            f"{format_size(load.read_bytes + load.written_bytes)}/s",
-            format_latency(load.latency_s) if load.latency_s else "-",
-            format_latency(load.flush_latency_s) if load.flush_latency_s else "-",
-            format_latency(load.worst_s),
+            f"{charts.format_count(load.requests + load.flushes)}/s",
+            f"{units.format_size(load.read_bytes + load.written_bytes)}/s",
+            charts.format_latency(load.latency_s) if load.latency_s else "-",
+            charts.format_latency(load.flush_latency_s) if load.flush_latency_s else "-",
+            charts.format_latency(load.worst_s),
             _format_wait(one.waited_s) if one.waited_s else "-",
         )
 
@@ -192,7 +180,7 @@ def _print_curves(
     for figure in figures:
         for line in figure.lines:
             values = [value for one in points if (value := line.value(one)) is not None] or [0.0]
-            curve = draw(columns(points, span, until, line.value))
+            curve = draw(charts.columns(points, span, until, line.value))
             rows.append(
                 (
                     f"{figure.name.lower()}, {line.name}",

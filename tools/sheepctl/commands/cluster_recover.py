@@ -9,11 +9,7 @@ from sheepctl.output import answer, print_table
 from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.text import moment
 from sheepfs.admin.nodes.loss_assessment import Assessment, Survivor, waiting_groups
-from sheepfs.admin.repair.losses import CALL_TIMEOUT_S as CALL_TIMEOUT_S
-from sheepfs.admin.repair.losses import LEADER_ACTS_S as LEADER_ACTS_S
-from sheepfs.admin.repair.losses import LINKS_S as LINKS_S
 from sheepfs.admin.repair.losses import assess_loss
-from sheepfs.admin.repair.losses import token_of as token_of
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.recovery.hold import unheard
@@ -34,12 +30,8 @@ async def cluster_recover(arguments: Namespace) -> int:
                 "no group waits for nodes that are down. But the metadata was recovered, and node"
                 f" {nodes} may have the only current copies: bring those drives back if you can"
             )
-        return answer(
-            arguments,
-            {**asdict(losses), "done": False},
-            verdict,
-            "For data that is lost already, see sheepctl cluster damage",
-        )
+        hint = "For data that is lost already, see sheepctl cluster damage"
+        return answer(arguments, {**asdict(losses), "done": False}, verdict, hint)
     if not arguments.json:
         _print(cluster_map, losses)
     if not arguments.accept_loss:

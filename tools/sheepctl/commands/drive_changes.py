@@ -11,26 +11,22 @@ from sheephost.procedures import drive_changes
 
 
 async def drive_add(arguments: Namespace) -> int:
-    where = where_of(arguments)
+    machine, terminal, where = machine_of(arguments), Terminal(arguments), where_of(arguments)
     new = drive_changes.NewDrive(arguments.disk, arguments.device_class or "")
-    await drive_changes.add_drive(machine_of(arguments), Terminal(arguments), where, new)
+    await drive_changes.add_drive(machine, terminal, where, new)
     return 0
 
 
 async def drive_replace(arguments: Namespace) -> int:
-    where = where_of(arguments)
+    machine, terminal, where = machine_of(arguments), Terminal(arguments), where_of(arguments)
     new = drive_changes.NewDrive(arguments.disk, arguments.device_class or "")
-    changed = await drive_changes.replace_drive(
-        machine_of(arguments), Terminal(arguments), where, arguments.drive, new
-    )
+    changed = await drive_changes.replace_drive(machine, terminal, where, arguments.drive, new)
     return _report_removal(changed.removed)
 
 
 async def drive_remove(arguments: Namespace) -> int:
-    where = where_of(arguments)
-    changed = await drive_changes.remove_drive(
-        machine_of(arguments), Terminal(arguments), where, arguments.drive
-    )
+    machine, terminal, where = machine_of(arguments), Terminal(arguments), where_of(arguments)
+    changed = await drive_changes.remove_drive(machine, terminal, where, arguments.drive)
     return _report_removal(changed.removed)
 
 

@@ -10,10 +10,8 @@ from sheephost.procedures import drive_encrypt as procedure
 
 
 async def drive_encrypt(arguments: Namespace) -> int:
-    where = where_of(arguments)
-    old, new, plan = await procedure.encrypt_drive(
-        machine_of(arguments), Terminal(arguments), where, arguments.drive
-    )
+    machine, terminal, where = machine_of(arguments), Terminal(arguments), where_of(arguments)
+    old, new, plan = await procedure.encrypt_drive(machine, terminal, where, arguments.drive)
     content = {"node": old, "new_node": new, **plan.content()}
     if new is None:
         return answer(arguments, content)

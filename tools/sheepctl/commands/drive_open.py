@@ -19,9 +19,6 @@ async def drive_open(arguments: Namespace) -> int:
         key = read_cluster_key(arguments.key)
     terminal = Terminal(arguments, is_quiet=True)
     mapping, key_file = await procedure.open_drive(machine, terminal, device, key)
-    return answer(
-        arguments,
-        {"device": str(mapping), "key_file": str(key_file)},
-        f"{device} is unlocked, and this host has its key in {key_file}.",
-        f"To read it: mount -o ro {quoted(mapping)} DIR",
-    )
+    content = {"device": str(mapping), "key_file": str(key_file)}
+    done = f"{device} is unlocked, and this host has its key in {key_file}."
+    return answer(arguments, content, done, f"To read it: mount -o ro {quoted(mapping)} DIR")

@@ -10,14 +10,8 @@ from sheepctl.output import answer, print_json, print_table
 from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs.admin.base.session import open_session
 from sheepfs.admin.base.text import printable
+from sheepfs.admin.nodes import hosts
 from sheepfs.admin.nodes.host_states import Host
-from sheepfs.admin.nodes.hosts import (
-    LONGEST_MAINTENANCE_S,
-    all_hosts,
-    known_host,
-    maintain,
-    ok_to_stop,
-)
 from sheepfs.admin.nodes.nodes import StopCheck, silent_nodes
 from sheepfs.core.errors import UsageError
 from sheepfs.runtime.units import format_duration, parse_duration
@@ -27,11 +21,11 @@ from sheephost.system.known_cluster import with_current_members
 
 async def host_list(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
-        hosts = await all_hosts(session)
+        listed = await hosts.all_hosts(session)
     if arguments.names:
-        print("\n".join(printable(host.name) for host in hosts))
+        print("\n".join(printable(host.name) for host in listed))
     elif arguments.json:
-        print_json([host._asdict() for host in hosts])
+        print_json([host._asdict() for host in listed])
     else:
         print_table(
             ("HOST", "ADDRESS", "NODES", "METADATA", ">DISKS OPEN", "STATE", ""),
@@ -41,7 +35,7 @@ async def host_list(arguments: Namespace) -> int:
                     *("yes" if host.keeps_metadata else "-", len(host.disks)),
                     *(host.state, _remarks(host)),
                 )
-                for host in hosts
+                for host in listed
             ),
         )
     return 0
@@ -57,8 +51,8 @@ def _remarks(host: Host) -> str:
 async def host_ok_to_stop(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     async with open_session(await with_current_members(machine, arguments)) as session:
-        host = await known_host(session, arguments.host)
-        check = await ok_to_stop(session, host, wait=arguments.wait)
+        host = await hosts.known_host(session, arguments.host)
+        check = await hosts.ok_to_stop(session, host, wait=arguments.wait)
     content = {"host": host.name, "ok": check.ok, "problems": check.problems}
     answer(arguments, content, *_verdict(host, check))
     return 0 if check.ok else 1
@@ -67,22 +61,22 @@ async def host_ok_to_stop(arguments: Namespace) -> int:
 async def host_maintenance(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     expected_s = 0.0 if arguments.end else parse_duration(arguments.length, "--for")
-    if not (arguments.end or 0 < expected_s <= LONGEST_MAINTENANCE_S):
+    if not (arguments.end or 0 < expected_s <= hosts.LONGEST_MAINTENANCE_S):
         raise UsageError(f"--for {arguments.length}: use a time of up to 30d")
     async with open_session(await with_current_members(machine, arguments)) as session:
-        host = await known_host(session, arguments.host)
+        host = await hosts.known_host(session, arguments.host)
         if arguments.end:
-            await maintain(session, host, 0.0)
+            await hosts.maintain(session, host, 0.0)
             content = {"host": host.name, "maintenance_s": 0.0}
             return answer(arguments, content, f"{host.name} is no longer in maintenance")
         found = await session.cluster_map()
         # For a host that is off already, the check decides nothing, and its wait may be long.
         is_off = silent_nodes(found, await session.reports(found)).issuperset(host.nodes)
         if is_off:
-            await maintain(session, host, expected_s)
-        check = await ok_to_stop(session, host, wait=arguments.wait)
+            await hosts.maintain(session, host, expected_s)
+        check = await hosts.ok_to_stop(session, host, wait=arguments.wait)
         if check.ok and not is_off:
-            await maintain(session, host, expected_s)
+            await hosts.maintain(session, host, expected_s)
     lines = _verdict(host, check)
     if not (check.ok or is_off):
         expected_s = host.maintenance_s

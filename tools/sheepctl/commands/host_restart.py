@@ -14,13 +14,9 @@ from sheephost.procedures import restart
 async def host_restart(arguments: Namespace) -> int:
     machine, terminal = machine_of(arguments), Terminal(arguments, is_quiet=True)
     mistakes = [] if arguments.dry_run else fatal_mistakes(machine.settings_file)
+    where, timeout_s = where_of(arguments), arguments.timeout
     done = await restart.restart_host(
-        machine,
-        terminal,
-        where_of(arguments),
-        timeout_s=arguments.timeout,
-        everything=arguments.all,
-        mistakes=mistakes,
+        machine, terminal, where, timeout_s=timeout_s, everything=arguments.all, mistakes=mistakes
     )
     content = {"version": __version__, "units": done.units}
     nothing = "No program here is outdated."

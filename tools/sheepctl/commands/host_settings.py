@@ -16,14 +16,7 @@ from sheepfs.core.addresses import etcd_addresses
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.racks import check_rack
-from sheepfs.runtime import service
-from sheepfs.runtime.host_settings import (
-    SETTINGS,
-    index_cache_bytes,
-    preallocation_bytes,
-    read_file,
-    split_options,
-)
+from sheepfs.runtime import host_settings, service
 from sheepfs.runtime.storage_network import check_network
 
 _TAKE_A_DIRECTORY = ("sheepfs", "sheepfs-storaged", "sheepfs-ebs", "sheepfs-csi")
@@ -54,7 +47,7 @@ def _files(host_file: Path) -> list[Path]:
 
 
 def _problems(path: Path, with_warnings: bool = True) -> Iterator[str]:
-    file = read_file(path)
+    file = host_settings.read_file(path)
     yield from file.errors
     if with_warnings:
         yield from file.warnings
@@ -62,8 +55,8 @@ def _problems(path: Path, with_warnings: bool = True) -> Iterator[str]:
         try:
             if value and name in _CHECKS:
                 _CHECKS[name](value)
-            elif value and name in SETTINGS:
-                _check_options(SETTINGS[name].command, value)
+            elif value and name in host_settings.SETTINGS:
+                _check_options(host_settings.SETTINGS[name].command, value)
         except UsageError as error:
             yield f"{path}: {name}: {error}"
 
@@ -72,7 +65,7 @@ def _check_options(command: str, value: str) -> None:
     """Have the program's own parser read its options. Raises UsageError."""
     name, *words = command.split()
     words += ["/"] if name in _TAKE_A_DIRECTORY else []
-    words += split_options(value)
+    words += host_settings.split_options(value)
     (program,) = (each for each in PROGRAMS if each.name == name)
     said = io.StringIO()
     try:
@@ -112,8 +105,8 @@ _CHECKS: dict[str, Callable[[str], object]] = {
     "SHEEPFS_CLUSTER": check_cluster_name,
     "SHEEPFS_IDENTITY": _check_directory,
     "SHEEPFS_RACK": check_rack,
-    "SHEEPFS_PREALLOCATE_MIB": preallocation_bytes,
-    "SHEEPFS_INDEX_CACHE_MIB": index_cache_bytes,
+    "SHEEPFS_PREALLOCATE_MIB": host_settings.preallocation_bytes,
+    "SHEEPFS_INDEX_CACHE_MIB": host_settings.index_cache_bytes,
     "SHEEPFS_NETWORK": check_network,
     "SHEEPFS_KERNELS": _check_switch,
     # Not `_check_directory`: looking at a mount that no process serves would hang.

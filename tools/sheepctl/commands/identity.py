@@ -37,11 +37,8 @@ Hosts do it by themselves within a day, at once by `sheepctl host upkeep` there.
 async def identity_authority(arguments: Namespace) -> int:
     directory = Path(arguments.directory)
     Authority.create(directory.name).save(directory)
-    return answer(
-        arguments,
-        {"directory": str(directory)},
-        f"{directory} has the authority now. Its key can impersonate anyone.",
-    )
+    text = f"{directory} has the authority now. Its key can impersonate anyone."
+    return answer(arguments, {"directory": str(directory)}, text)
 
 
 async def identity_adopt(arguments: Namespace) -> int:
@@ -67,11 +64,8 @@ async def identity_save(arguments: Namespace) -> int:
     directory = Path(arguments.directory)
     async with open_session(arguments) as session:
         (await Identities(session.store, session.keys).authority()).save(directory)
-    return answer(
-        arguments,
-        {"directory": str(directory)},
-        f"{directory} has a copy of the authority. Its key can impersonate anyone.",
-    )
+    text = f"{directory} has a copy of the authority. Its key can impersonate anyone."
+    return answer(arguments, {"directory": str(directory)}, text)
 
 
 async def identity_issue(arguments: Namespace) -> int:
@@ -103,33 +97,23 @@ async def identity_renew(arguments: Namespace) -> int:
         authority = Path(arguments.authority)
         is_renewed = renewal.renew_with_authority(directory, authority, now=arguments.force)
     else:
-        where = where_of(arguments)
         etcd_data = Path(arguments.etcd_data or machine.etcd_data)
         is_renewed = await renewal.renew_in_cluster(
-            machine, where, directory, etcd_data, now=arguments.force
+            machine, where_of(arguments), directory, etcd_data, now=arguments.force
         )
     until = describe(directory).until
     what = "has a new certificate, valid" if is_renewed else "is not renewed yet: it is valid"
-    return answer(
-        arguments,
-        {"renewed": is_renewed, "until": until},
-        f"{directory} {what} until {moment(until)}",
-    )
+    text = f"{directory} {what} until {moment(until)}"
+    return answer(arguments, {"renewed": is_renewed, "until": until}, text)
 
 
 async def identity_rotate(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
-    where = where_of(arguments)
+    machine, where = machine_of(arguments), where_of(arguments)
     operator = Terminal(arguments, is_quiet=True)
     security, behind = await rotate.rotate(machine, operator, where, begins=arguments.begin)
     if arguments.json:
-        print_json(
-            {
-                "step": security.rotation or None,
-                "authorities": list(security.authorities),
-                "behind": [who.content() for who in behind],
-            }
-        )
+        content = {"step": security.rotation or None, "authorities": list(security.authorities)}
+        print_json({**content, "behind": [who.content() for who in behind]})
     elif security.rotation:
         step = [*Rotation].index(Rotation(security.rotation)) + 1
         print(f"step {step} of {len(Rotation)}: {_STEPS[Rotation(security.rotation)]}")

@@ -15,16 +15,8 @@ from sheepctl.output import complain, print_facts, print_json, print_table
 from sheepctl.progress_bar import progress
 from sheepfs.admin.base.text import excerpt, moment, printable
 from sheepfs.admin.transfer.foreign_files import STREAM, check_target, write_file
+from sheepfs.core import geometry
 from sheepfs.core.errors import ObjectNotFoundError, UsageError
-from sheepfs.core.geometry import (
-    BLOCK_SIZE,
-    copies_of,
-    format_oid,
-    index_of,
-    is_map_object,
-    layer_of,
-    tag_of,
-)
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
 from sheepfs.runtime.units import format_size
@@ -49,10 +41,10 @@ class _Layer:
 
     def count(self, copy: StoredCopy) -> None:
         """Count one more copy."""
-        self.maps += is_map_object(copy.oid)
-        self.data += not is_map_object(copy.oid)
-        self.bytes += copy.blocks * BLOCK_SIZE
-        self.packed_bytes += len(copy.packed()) * BLOCK_SIZE
+        self.maps += geometry.is_map_object(copy.oid)
+        self.data += not geometry.is_map_object(copy.oid)
+        self.bytes += copy.blocks * geometry.BLOCK_SIZE
+        self.packed_bytes += len(copy.packed()) * geometry.BLOCK_SIZE
         self.suspect += copy.suspect
         self.damaged += bool(copy.problem)
         self.newest = max(self.newest, copy.version)
@@ -131,15 +123,16 @@ def _walk(
     with progress("verify" if verify else "headers", len(oids), things=True) as moved:
         for oid in oids:
             for copy in directory.copies(oid):
-                layer = layer_of(oid)
-                known = layers.setdefault(layer, _Layer(layer, tag_of(layer), copies_of(layer)))
+                layer = geometry.layer_of(oid)
+                blank = _Layer(layer, geometry.tag_of(layer), geometry.copies_of(layer))
+                known = layers.setdefault(layer, blank)
                 known.count(copy)
                 blocks = directory.verify(copy) if verify and copy.table else []
                 problem = copy.problem or "blocks do not match their checksums" * bool(blocks)
                 if problem:
                     damage.append(
                         {
-                            "object": format_oid(oid),
+                            "object": geometry.format_oid(oid),
                             "path": str(directory.path / copy.path),
                             "problem": problem,
                             "blocks": blocks,
@@ -245,15 +238,15 @@ def _copy_facts(directory: OfflineDirectory, copy: StoredCopy) -> dict[str, Any]
         packs.setdefault(pack, []).append(block)
     names = () if copy.sources is None else copy.sources.layers
     return {
-        "object": format_oid(copy.oid),
-        "kind": "map" if is_map_object(copy.oid) else "data",
-        "layer": layer_of(copy.oid),
-        "index": index_of(copy.oid),
+        "object": geometry.format_oid(copy.oid),
+        "kind": "map" if geometry.is_map_object(copy.oid) else "data",
+        "layer": geometry.layer_of(copy.oid),
+        "index": geometry.index_of(copy.oid),
         "version": copy.version,
         "lineage": copy.lineage,
-        "bytes": copy.blocks * BLOCK_SIZE,
+        "bytes": copy.blocks * geometry.BLOCK_SIZE,
         "bases": [name for name in names if not is_pack(name)],
-        "packed_bytes": len(packed) * BLOCK_SIZE,
+        "packed_bytes": len(packed) * geometry.BLOCK_SIZE,
         "packs": [{"pack": f"{pack:016x}", "blocks": blocks} for pack, blocks in packs.items()],
         "suspect": copy.suspect,
         "problem": copy.problem,
@@ -287,7 +280,7 @@ def _line(facts: dict[str, Any]) -> str:
     notes = ["dirty"] * facts["suspect"]
     notes += [f"{len(facts['bases'])} bases"] * bool(facts["bases"])
     notes += [
-        f"{format_size(len(one['blocks']) * BLOCK_SIZE)} in pack {one['pack']}"
+        f"{format_size(len(one['blocks']) * geometry.BLOCK_SIZE)} in pack {one['pack']}"
         for one in facts["packs"]
     ]
     notes += [f"DAMAGED: {facts['problem']}"] * bool(facts["problem"])
@@ -303,7 +296,8 @@ def _line(facts: dict[str, Any]) -> str:
 
 def _salvaged(directory: OfflineDirectory, oid: int) -> Salvaged:
     if oid not in directory:
-        raise ObjectNotFoundError(f"there is no object {format_oid(oid)} in {directory.path}")
+        missing = geometry.format_oid(oid)
+        raise ObjectNotFoundError(f"there is no object {missing} in {directory.path}")
     return Salvage([directory]).object(oid)
 
 
@@ -317,7 +311,7 @@ def _show(directory: OfflineDirectory, oid: int, as_json: bool) -> int:
         print_json(
             {
                 "files": files,
-                "data": len(whole.blocks) * BLOCK_SIZE,
+                "data": len(whole.blocks) * geometry.BLOCK_SIZE,
                 "lost": lost,
                 "undecoded": list(whole.undecoded),
                 "outdated": whole.outdated,
@@ -379,7 +373,7 @@ async def _dump(directory: OfflineDirectory, oid: int, arguments: Namespace) -> 
     if arguments.json and path != STREAM:
         print_json(
             {
-                "object": format_oid(oid),
+                "object": geometry.format_oid(oid),
                 "file": path,
                 "version": whole.version,
                 "lost": whole.lost,

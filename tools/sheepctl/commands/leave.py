@@ -11,8 +11,7 @@ from sheephost.procedures import leave as procedure
 
 
 async def leave(arguments: Namespace) -> int:
-    where = where_of(arguments)
-    left = await procedure.leave(machine_of(arguments), Terminal(arguments), where)
+    left = await procedure.leave(machine_of(arguments), Terminal(arguments), where_of(arguments))
     content = {"left": not arguments.dry_run, **left.plan.content()}
     if arguments.dry_run:
         return answer(arguments, content)

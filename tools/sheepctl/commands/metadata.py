@@ -26,14 +26,7 @@ from sheepfs.admin.nodes import etcd_health
 from sheepfs.admin.repair.export_directory import with_increments
 from sheepfs.admin.repair.metadata_backups import back_up, expect_no_exports
 from sheepfs.admin.repair.restored_metadata import get_hold, resume
-from sheepfs.admin.transfer.foreign_files import (
-    STREAM,
-    check_target,
-    file_errors,
-    open_input,
-    read_stream,
-    write_file,
-)
+from sheepfs.admin.transfer import foreign_files
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
 from sheepfs.metadata.transfer import export_metadata
@@ -41,7 +34,6 @@ from sheepfs.recovery import sources
 from sheepfs.recovery.procedure import accept, import_metadata, propose_acceptance
 from sheepfs.runtime.units import format_size
 from sheephost.drives import host_disks
-from sheephost.machine.machine import Machine
 from sheephost.procedures import release_hold
 from sheephost.restore.host_sources import HostSources, describe_unheard
 from sheephost.restore.metadata_copies import Copies, back_up_everywhere
@@ -73,15 +65,15 @@ async def metadata_compact(arguments: Namespace) -> int:
 
 async def metadata_export(arguments: Namespace) -> int:
     path = arguments.file
-    if path != STREAM:
-        check_target(path, arguments.force)
+    if path != foreign_files.STREAM:
+        foreign_files.check_target(path, arguments.force)
     async with open_store(arguments) as (store, keys):
         export = await export_metadata(store, keys, time.time())
     data = export.encode()
-    await write_file(path, data)
+    await foreign_files.write_file(path, data)
     vdis = _vdis(export)
     text = f"Exported cluster {export.name} to {path}: {len(export.keys)} keys, {vdis} disks"
-    if path == STREAM:
+    if path == foreign_files.STREAM:
         print(printable(text), file=sys.stderr)
         return 0
     facts = {
@@ -127,13 +119,13 @@ async def read_export(path: str) -> Export:
         SheepError: it cannot be read, or it is not a complete export.
     """
     try:
-        with file_errors(path), open_input(path) as fd:
-            async with aclosing(read_stream(fd)) as stream:
+        with foreign_files.file_errors(path), foreign_files.open_input(path) as fd:
+            async with aclosing(foreign_files.read_stream(fd)) as stream:
                 parts = [await anext(stream, b"")]
                 check_start(parts[0])
                 parts += [data async for data in stream]
         export = Export.decode(b"".join(parts))
-        return export if path == STREAM else with_increments(Path(path), export)
+        return export if path == foreign_files.STREAM else with_increments(Path(path), export)
     except ProtocolError as error:
         raise SheepError(f"{path}: {error}") from error
 
@@ -149,11 +141,10 @@ def open_directories(paths: Sequence[str]) -> Iterator[list[OfflineDirectory]]:
 
 
 async def metadata_import(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
     export = await read_export(arguments.file)
     with open_directories(arguments.data) as directories:
         refuse_older(export, Salvage(directories))
-    _compare(machine, arguments, sources.Copy(export, arguments.file))
+    _compare(arguments, sources.Copy(export, arguments.file))
     async with open_store(arguments) as (store, keys):
         total = sum(map(len, export.keys.values()))
         with progress("import", total) as moved:
@@ -176,7 +167,6 @@ async def metadata_import(arguments: Namespace) -> int:
 
 async def metadata_accept(arguments: Namespace) -> int:
     """Show the consequences and, once confirmed, continue with what etcd holds."""
-    machine = machine_of(arguments)
     if arguments.json and not arguments.yes:
         raise UsageError("nothing was accepted: with --json, add --yes")
     async with open_session(arguments) as session:
@@ -186,7 +176,7 @@ async def metadata_accept(arguments: Namespace) -> int:
         reasons = _reasons(export, arguments.data)
         if not arguments.json:
             _print(export, reasons, bool(arguments.data))
-        _compare(machine, arguments, await sources.of_etcd(session.store, session.keys, "etcd"))
+        _compare(arguments, await sources.of_etcd(session.store, session.keys, "etcd"))
         if not arguments.yes:
             confirm(
                 "Continue with the metadata in etcd, and give up all later changes to it for good?",
@@ -210,12 +200,11 @@ async def metadata_accept(arguments: Namespace) -> int:
     )
 
 
-def _compare(machine: Machine, arguments: Namespace, chosen: sources.Copy) -> None:
+def _compare(arguments: Namespace, chosen: sources.Copy) -> None:
     """Show the metadata that is about to be used beside this host's copies."""
-    export = chosen.export
-    found = HostSources(
-        machine, export.cluster, [*host_disks.all_places(machine), *map(Path, arguments.data)]
-    )
+    machine, export = machine_of(arguments), chosen.export
+    drives = [*host_disks.all_places(machine), *map(Path, arguments.data)]
+    found = HostSources(machine, export.cluster, drives)
     unheard = chosen.map.nodes.keys() - found.nodes
     if not arguments.json:
         for line in (*found.describe(chosen), *describe_unheard(export, unheard)):
@@ -240,11 +229,9 @@ async def metadata_resume(arguments: Namespace) -> int:
 
 
 async def metadata_release(arguments: Namespace) -> int:
+    machine, terminal = machine_of(arguments), Terminal(arguments, is_quiet=True)
     hold, plan = await release_hold.release_hold(
-        machine_of(arguments),
-        Terminal(arguments, is_quiet=True),
-        where_of(arguments),
-        can_consent=arguments.yes or not arguments.json,
+        machine, terminal, where_of(arguments), can_consent=arguments.yes or not arguments.json
     )
     facts = {"released": hold.is_held, "reasons": hold.reasons}
     if plan is None:

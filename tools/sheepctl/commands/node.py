@@ -29,9 +29,7 @@ from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.node_status import NodeReport
 from sheepfs.core.outliers import SLOW_FACTOR
-from sheepfs.core.records import (
-    MAX_WEIGHT,
-)
+from sheepfs.core.records import MAX_WEIGHT
 from sheepfs.runtime.units import format_duration, parse_count, parse_duration, parse_number
 from sheephost.drives.node_work import node_subject
 from sheephost.plan.unfinished import forget
@@ -195,13 +193,10 @@ async def node_drain(arguments: Namespace) -> int:
 
 
 async def node_remove(arguments: Namespace) -> int:
+    machine, where, ids = machine_of(arguments), where_of(arguments), _ids(arguments.node)
+    terminal = Terminal(arguments, is_quiet=not has_flag(arguments, "dry_run"))
     nodes, is_done = await removal.remove_nodes(
-        machine_of(arguments),
-        Terminal(arguments, is_quiet=not has_flag(arguments, "dry_run")),
-        where_of(arguments),
-        _ids(arguments.node),
-        drains=arguments.drain,
-        announces=not arguments.json,
+        machine, terminal, where, ids, drains=arguments.drain, announces=not arguments.json
     )
     return answer(arguments, [{"node": node, "removed": is_done} for node in nodes])
 
@@ -221,11 +216,8 @@ async def node_class(arguments: Namespace) -> int:
     (node,), is_auto = _ids([arguments.node]), arguments.device_class == AUTO
     async with open_client(arguments) as client:
         found = await set_node_class(client, node, arguments.device_class)
-    return answer(
-        arguments,
-        {"node": node, "device_class": found, "auto": is_auto},
-        f"node {node} is {found}" + (", until its daemon says otherwise" if is_auto else ""),
-    )
+    text = f"node {node} is {found}" + (", until its daemon says otherwise" if is_auto else "")
+    return answer(arguments, {"node": node, "device_class": found, "auto": is_auto}, text)
 
 
 async def node_flapping(arguments: Namespace) -> int:

@@ -8,16 +8,9 @@ from typing import Any
 from sheepctl.output import print_facts, print_json, print_table
 from sheepfs.admin.base.names import find_either
 from sheepfs.admin.base.session import ask_node, open_cluster
+from sheepfs.core import geometry
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import (
-    OBJECT_SIZE,
-    data_object,
-    describe_oid,
-    format_oid,
-    object_path,
-    pool_of,
-)
 from sheepfs.core.pools import describe_pool
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.splitting import first_count
@@ -39,7 +32,7 @@ async def object_locate(arguments: Namespace) -> int:
             )
         vdi = record.vdi if isinstance(record, SnapshotRecord) else record.id
         image = Image(ObjectReader(cluster.router, vdi), record.size, record.map, record.maps)
-        layer = await image.owner(offset // OBJECT_SIZE)
+        layer = await image.owner(offset // geometry.OBJECT_SIZE)
         cluster_map = cluster.router.map
         place = _locate(cluster_map, offset, layer)
         members = await _ask_members(cluster_map, offset, layer, vdi) if layer else []
@@ -57,20 +50,20 @@ def _locate(cluster_map: ClusterMap, offset: int, layer: int) -> dict[str, Any]:
     Raises:
         UsageError: the cluster map has no such pool.
     """
-    index, within = divmod(offset, OBJECT_SIZE)
+    index, within = divmod(offset, geometry.OBJECT_SIZE)
     place = {"hole": not layer, "index": index, "within": within, "layer": layer}
     if not layer:
         return {**place, "oid": None, "pool": 0, "pg": 0, "changed": 0, "path": None}
-    oid = data_object(layer, index)
-    if pool_of(oid) not in cluster_map.pools:
-        missing = describe_pool(pool_of(oid))
-        raise UsageError(f"{describe_oid(oid)}: the cluster has no pool of {missing}")
+    oid = geometry.data_object(layer, index)
+    if geometry.pool_of(oid) not in cluster_map.pools:
+        missing = describe_pool(geometry.pool_of(oid))
+        raise UsageError(f"{geometry.describe_oid(oid)}: the cluster has no pool of {missing}")
     pool, pg = cluster_map.place(oid)
     return {
         **place,
-        **{"oid": format_oid(oid), "pool": pool, "pg": pg},
+        **{"oid": geometry.format_oid(oid), "pool": pool, "pg": pg},
         "changed": cluster_map.group(oid).changed,
-        "path": object_path(oid, pool, pg % first_count(cluster_map, pool)),
+        "path": geometry.object_path(oid, pool, pg % first_count(cluster_map, pool)),
     }
 
 
@@ -78,7 +71,7 @@ async def _ask_members(
     cluster_map: ClusterMap, offset: int, layer: int, vdi: int
 ) -> list[dict[str, Any]]:
     """Ask each member which version it has; errors are returned in `problem`."""
-    oid = data_object(layer, offset // OBJECT_SIZE)
+    oid = geometry.data_object(layer, offset // geometry.OBJECT_SIZE)
     group = cluster_map.group(oid)
     where = {**cluster_map.address(oid), "vdi": vdi}
 

@@ -220,7 +220,6 @@ def _stop(cluster: LocalCluster) -> int:
 
 
 def quickstart(arguments: Namespace) -> int:
-    machine = machine_of(arguments)
     if arguments.stop and arguments.detach:
         raise UsageError("give --detach or --stop, not both")
     try:
@@ -230,7 +229,7 @@ def quickstart(arguments: Namespace) -> int:
         if arguments.stop:
             return _stop(cluster)
         mount = _mount_point(cluster, arguments.mount)
-        _check_installed(machine, arguments.ebs, arguments.console, mount is not None)
+        _check_installed(machine_of(arguments), arguments.ebs, arguments.console, mount is not None)
         # Its nodes share a drive, of which each would take up to 1 GiB while it is empty.
         cluster.env["SHEEPFS_PREALLOCATE_MIB"] = os.environ.get("SHEEPFS_PREALLOCATE_MIB", "128")
         return run(cluster, mount, arguments.detach, arguments.ebs, arguments.console)

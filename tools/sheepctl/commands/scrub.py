@@ -12,13 +12,8 @@ from sheepctl.output import answer, print_facts, print_json, print_table
 from sheepfs.admin.base.client import open_client
 from sheepfs.admin.base.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
 from sheepfs.admin.base.text import excerpt, moment, printable
-from sheepfs.admin.repair.scrub import (
-    DamagedObject,
-    NodeScrub,
-    get_scrub_status,
-    scrub_state,
-    start_scrub,
-)
+from sheepfs.admin.repair import scrub
+from sheepfs.admin.repair.scrub import DamagedObject, NodeScrub
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.records import SCRUB_RATE, SCRUB_RATE_AS_LIMIT
@@ -27,7 +22,7 @@ from sheepfs.runtime.units import format_size, parse_duration, parse_rate
 
 async def scrub_status(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        found = await get_scrub_status(client)
+        found = await scrub.get_scrub_status(client)
     if arguments.json:
         rows = [{"node": one.node, "problem": one.problem, **one.report} for one in found.nodes]
         print_json({"nodes": rows, "unrepairable": [asdict(one) for one in found.unrepairable]})
@@ -42,7 +37,7 @@ async def scrub_status(arguments: Namespace) -> int:
 async def scrub_start(arguments: Namespace) -> int:
     light, deep = arguments.light or not arguments.deep, arguments.deep or not arguments.light
     async with open_client(arguments) as client:
-        done = await start_scrub(client, light=light, deep=deep, node=arguments.node)
+        done = await scrub.start_scrub(client, light=light, deep=deep, node=arguments.node)
     asked = sorted({*done.nodes, *done.failed})
     answer(arguments, asdict(done), *(f"node {n}: {done.failed.get(n, 'started')}" for n in asked))
     return 1 if done.failed else 0
@@ -121,7 +116,7 @@ def _print_nodes(nodes: Sequence[NodeScrub]) -> None:
         }
         rows.append(
             (
-                *(node, scrub_state(status), f"{format_size(status['rate'])}/s"),
+                *(node, scrub.scrub_state(status), f"{format_size(status['rate'])}/s"),
                 *(format_size(status["checked_bytes"]), last["deep"], last["light"]),
                 *(status["found"], status["repaired"]),
                 *(status["unrepairable"], status["left_to_holders"]),

@@ -13,13 +13,7 @@ from sheepctl.commands.addressing import (
 )
 from sheepctl.commands.snapshot_facts import protection, show_snapshot, snapshot_facts
 from sheepctl.commands.vdi import deletion, in_use_fact, vdi_rollback, vdi_snapshot
-from sheepctl.output import (
-    answer,
-    print_json,
-    print_list,
-    report_done_on_error,
-    size_or_dash,
-)
+from sheepctl.output import answer, print_json, print_list, report_done_on_error, size_or_dash
 from sheepfs.admin.base.client import Client, open_client
 from sheepfs.admin.base.names import tag_in
 from sheepfs.admin.base.text import moment, printable

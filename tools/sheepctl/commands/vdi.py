@@ -9,18 +9,7 @@ from dataclasses import asdict
 from typing import Any, Literal
 
 from sheepctl.commandline.vdi_transfer import given_copies
-from sheepctl.commands.addressing import (
-    check_snapshots,
-    find_any,
-    find_owner,
-    find_snapshot,
-    find_vdi,
-    given_attributes,
-    literal,
-    name_for,
-    new_name,
-    wanted_attributes,
-)
+from sheepctl.commands import addressing
 from sheepctl.commands.snapshot_facts import show_snapshot
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
 from sheepfs.admin.base.client import Client, open_client
@@ -54,10 +43,10 @@ def _facts(vdi: VdiInfo) -> dict[str, Any]:
 
 
 async def vdi_create(arguments: Namespace) -> int:
-    name, size = new_name(arguments, arguments.name), vdi_size(arguments.size)
+    name, size = addressing.new_name(arguments, arguments.name), vdi_size(arguments.size)
     check_vdi_name(name)
     check_copies(arguments.copies)
-    attributes = given_attributes(arguments)
+    attributes = addressing.given_attributes(arguments)
     async with open_client(arguments) as client:
         if why := await image_disks.why_not_empty(client, name, size):
             raise UsageError(why)
@@ -74,7 +63,7 @@ async def vdi_create(arguments: Namespace) -> int:
 
 
 async def vdi_list(arguments: Namespace) -> int:
-    folder, wanted = arguments.folder.strip("/"), wanted_attributes(arguments)
+    folder, wanted = arguments.folder.strip("/"), addressing.wanted_attributes(arguments)
     async with open_client(arguments) as client:
         found = await vdis.list_all(client, folder, wanted)
     has_class = any(vdi.device_class != ANY for vdi in found)
@@ -100,7 +89,7 @@ async def vdi_list(arguments: Namespace) -> int:
 
 async def vdi_info(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        if (ref := literal(arguments, arguments.name)) is None:
+        if (ref := addressing.literal(arguments, arguments.name)) is None:
             item = await snapshots.resolve_either(client, arguments.name)
         else:
             item = await snapshots.get_either(client, ref)
@@ -189,7 +178,7 @@ def _cold_facts(cold: VdiCold) -> list[tuple[str, str]]:
 async def vdi_resize(arguments: Namespace) -> int:
     size = None if is_relative(arguments.size) else vdi_size(arguments.size)
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         size = parse_new_size(arguments.size, vdi.size) if size is None else size
         otherwise = "add --shrink if you mean that"
         await vdis.resize(
@@ -204,13 +193,10 @@ async def vdi_limit(arguments: Namespace) -> int:
     iops = None if arguments.iops is None else read_iops(arguments.iops)
     bandwidth = None if arguments.bandwidth is None else read_bandwidth(arguments.bandwidth)
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         vdi = await vdis.limit(client, vdi.id, iops=iops, bandwidth=bandwidth)
-    return answer(
-        arguments,
-        {"name": vdi.name, "iops": vdi.iops, "bandwidth": vdi.bandwidth},
-        f"{vdi.name} has {say_limits(vdi.record) or 'no limits'}",
-    )
+    text = f"{vdi.name} has {say_limits(vdi.record) or 'no limits'}"
+    return answer(arguments, {"name": vdi.name, "iops": vdi.iops, "bandwidth": vdi.bandwidth}, text)
 
 
 async def vdi_rename(arguments: Namespace) -> int:
@@ -220,8 +206,8 @@ async def vdi_rename(arguments: Namespace) -> int:
             old, new = arguments.name.strip("/"), arguments.new.rstrip("/")
             await vdis.rename_folder(client, old, new)
         else:
-            vdi = await find_vdi(client, arguments, arguments.name)
-            old, new = vdi.name, await name_for(client, arguments, vdi, arguments.new)
+            vdi = await addressing.find_vdi(client, arguments, arguments.name)
+            old, new = vdi.name, await addressing.name_for(client, arguments, vdi, arguments.new)
             new += old.rpartition("/")[2] if new.endswith("/") else ""
             await vdis.rename(client, vdi.id, new, checks_image=True)
             await vdis.note_similar_name(client, new)
@@ -252,12 +238,12 @@ async def vdi_delete(arguments: Namespace) -> int:
 
 async def _to_delete(client: Client, arguments: Namespace, text: str) -> Ref | None:
     try:
-        return (await find_vdi(client, arguments, text)).id
+        return (await addressing.find_vdi(client, arguments, text)).id
     except VdiNotFoundError:
         if arguments.with_snapshots:
             # Those of a VDI that is deleted already.
             with suppress(VdiNotFoundError):
-                owner = await find_owner(client, arguments, text)
+                owner = await addressing.find_owner(client, arguments, text)
                 if left := await snapshots.list_all(client, owner):
                     return left[0].vdi_id
         if arguments.missing_ok:
@@ -302,7 +288,7 @@ async def vdi_set(arguments: Namespace) -> int:
     """Set user attributes of a VDI or a snapshot; all or none of them."""
     changes = dict(_pair(text) for text in arguments.pair)
     async with open_client(arguments) as client:
-        found = await find_any(client, arguments, arguments.name)
+        found = await addressing.find_any(client, arguments, arguments.name)
         change = vdis.set_attributes if isinstance(found, VdiInfo) else snapshots.set_attributes
         found = await change(client, found.id, changes)
     return answer(arguments, {"name": found.name, "attributes": found.attributes})
@@ -310,7 +296,7 @@ async def vdi_set(arguments: Namespace) -> int:
 
 async def vdi_get(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        found = await find_any(client, arguments, arguments.name)
+        found = await addressing.find_any(client, arguments, arguments.name)
     attributes = found.attributes
     if arguments.key is None:
         return answer(arguments, attributes, *(f"{k}={v}" for k, v in sorted(attributes.items())))
@@ -321,7 +307,7 @@ async def vdi_get(arguments: Namespace) -> int:
 
 async def vdi_unlock(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         how = {"force": arguments.force, "if_silent": arguments.if_silent}
         done = await vdis.unlock(client, vdi.id, holder=arguments.holder, **how)
     text = f"{vdi.name} is not locked: nothing to do"
@@ -336,7 +322,7 @@ async def vdi_unlock(arguments: Namespace) -> int:
 
 async def vdi_check(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         name, report = vdi.name, await vdis.check(client, vdi.id, deep=arguments.deep)
         if not arguments.deep and (await client.session.cluster_map()).cold:
             say("of packed data only checksums and shard headers are checked; --deep reads it")
@@ -390,9 +376,9 @@ async def _agent_socket(arguments: Namespace, disks: list[VdiInfo]) -> str | Non
 
 
 async def vdi_snapshot(arguments: Namespace) -> int:
-    (names, tag), attributes = _names_and_tag(arguments), given_attributes(arguments)
+    (names, tag), attributes = _names_and_tag(arguments), addressing.given_attributes(arguments)
     async with open_client(arguments) as opened, opened.connected() as client:
-        disks = [await find_vdi(client, arguments, name) for name in names]
+        disks = [await addressing.find_vdi(client, arguments, name) for name in names]
         freeze = await _agent_socket(arguments, disks)
         start = time.monotonic()
         made = await snapshots.create_group(
@@ -414,13 +400,14 @@ async def vdi_snapshot(arguments: Namespace) -> int:
 
 
 async def vdi_clone(arguments: Namespace) -> int:
-    new, attributes = new_name(arguments, arguments.new), given_attributes(arguments)
+    new = addressing.new_name(arguments, arguments.new)
+    attributes = addressing.given_attributes(arguments)
     check_vdi_name(new)
     chosen = getattr(arguments, "device_class", None)
     size = None if arguments.size is None else vdi_size(arguments.size)
     async with open_client(arguments) as opened, opened.connected() as client:
-        source = await find_any(client, arguments, arguments.source)
-        new = await name_for(client, arguments, source, arguments.new)
+        source = await addressing.find_any(client, arguments, arguments.source)
+        new = await addressing.name_for(client, arguments, source, arguments.new)
         start = time.monotonic()
         made = await snapshots.clone(
             client, source.id, new, size=size, mode=arguments.mode, attributes=attributes,
@@ -441,12 +428,12 @@ async def vdi_clone(arguments: Namespace) -> int:
 async def vdi_rollback(arguments: Namespace) -> int:
     keep_s = 0 if getattr(arguments, "now", False) else TRASH_KEEP_S
     if arguments.tag is None:
-        check_snapshots(arguments, [arguments.name])
+        addressing.check_snapshots(arguments, [arguments.name])
     async with open_client(arguments) as client:
         if arguments.tag is None:
-            to = await find_snapshot(client, arguments, arguments.name)
+            to = await addressing.find_snapshot(client, arguments, arguments.name)
         else:
-            vdi = await find_vdi(client, arguments, arguments.name)
+            vdi = await addressing.find_vdi(client, arguments, arguments.name)
             to = await snapshots.resolve_of(client, vdi.name, arguments.tag)
         if to.vdi_deleted:
             raise VdiNotFoundError(f"{to.vdi_name} is deleted: restore it, or clone {to.name}")
@@ -458,7 +445,8 @@ async def vdi_rollback(arguments: Namespace) -> int:
 
 async def vdi_flatten(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        vdi = await vdis.flatten(client, (await find_vdi(client, arguments, arguments.name)).id)
+        found = await addressing.find_vdi(client, arguments, arguments.name)
+        vdi = await vdis.flatten(client, found.id)
     return answer(arguments, {"name": vdi.name}, f"{vdi.name} depends on no other disk now")
 
 
@@ -466,7 +454,7 @@ async def vdi_copies(arguments: Namespace) -> int:
     copies = arguments.copies
     check_copies(copies)
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         await vdis.set_copies(client, vdi.id, copies)
     facts = {"name": vdi.name, "copies": copies}
     return answer(arguments, facts, f"{vdi.name} has {copies} copies now")
@@ -474,7 +462,7 @@ async def vdi_copies(arguments: Namespace) -> int:
 
 async def vdi_cancel_move(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        before = await find_vdi(client, arguments, arguments.name)
+        before = await addressing.find_vdi(client, arguments, arguments.name)
         vdi = await vdis.cancel_move(client, before.id)
     had_move = before.record.has_move
     facts = {
@@ -495,7 +483,7 @@ def _say_class(facts: dict[str, Any]) -> str:
 
 async def vdi_class(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await addressing.find_vdi(client, arguments, arguments.name)
         if arguments.device_class is not None:
             vdi = await vdis.set_class(client, vdi.id, arguments.device_class)
     facts = {"name": vdi.name, "device_class": vdi.device_class, "is_moving": vdi.is_moving}

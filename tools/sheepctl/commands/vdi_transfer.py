@@ -14,17 +14,11 @@ from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.output import print_json, print_table
 from sheepfs.admin.base.session import open_cluster
 from sheepfs.admin.base.text import printable
+from sheepfs.admin.transfer import images
 from sheepfs.admin.transfer.access import Access
 from sheepfs.admin.transfer.backup import BackedUp, Restored, backup, restore
 from sheepfs.admin.transfer.files import STREAM
-from sheepfs.admin.transfer.images import (
-    Differences,
-    Exported,
-    Imported,
-    diff,
-    export_image,
-    import_image,
-)
+from sheepfs.admin.transfer.images import Differences, Exported, Imported
 from sheepfs.runtime.service import share_one_heap
 from sheepfs.runtime.units import format_size
 
@@ -38,12 +32,12 @@ async def vdi_import(arguments: Namespace) -> int:
         "member": getattr(arguments, "member", None),
         "force": getattr(arguments, "force", False),
     }
-    work = partial(import_image, image_format=arguments.format, **how)
+    work = partial(images.import_image, image_format=arguments.format, **how)
     return await _run(arguments, work, arguments.file, arguments.name)
 
 
 async def vdi_export(arguments: Namespace) -> int:
-    work = partial(export_image, image_format=arguments.format, force=arguments.force)
+    work = partial(images.export_image, image_format=arguments.format, force=arguments.force)
     return await _run(arguments, work, arguments.name, arguments.file)
 
 
@@ -62,7 +56,7 @@ async def vdi_restore(arguments: Namespace) -> int:
 
 
 async def vdi_diff(arguments: Namespace) -> int:
-    return await _run(arguments, diff, arguments.older, arguments.newer)
+    return await _run(arguments, images.diff, arguments.older, arguments.newer)
 
 
 async def _run(arguments: Namespace, work: Callable[..., Awaitable[Outcome]], *names: str) -> int:

@@ -144,12 +144,10 @@ def encrypt(
     overwrites = may_have_plain_data(former)
     uuid, key = uuid or str(uuid4()), secrets.token_bytes(drive_keys.KEY_BYTES)
     luks.create(machine, device, key, uuid, LABEL, UNWIPED if overwrites else UNFINISHED)
-    header = luks.read_header(machine, device)
-    is_sampled = (
-        overwrites and trusts_samples and devices.looks_blank(device, header.data_offset_bytes)
-    )
+    start_bytes = luks.read_header(machine, device).data_offset_bytes
+    is_sampled = overwrites and trusts_samples and devices.looks_blank(device, start_bytes)
     if overwrites and not is_sampled:
-        overwrite(device, header.data_offset_bytes, check_cancelled)
+        overwrite(device, start_bytes, check_cancelled)
         luks.relabel(machine, device, LABEL, UNFINISHED)
     drive_keys.store(machine, uuid, key)
     if keyring:

@@ -11,7 +11,7 @@ Source: docs/internals/secrets.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -192,7 +192,12 @@ async def seal_drives(machine: Machine, session: Session) -> dict[int, str]:
         elif outcome:
             sealed[place.encryption] = outcome
     gone = {place.encryption for place in places} - {place.encryption for place in current}
-    await _record(session, sealed, gone)
+
+    def with_sealed(old: EncryptionRecord) -> EncryptionRecord:
+        drives = {uuid: key for uuid, key in {**old.drives, **sealed}.items() if uuid not in gone}
+        return replace(old, drives=drives)
+
+    await change_record(session, with_sealed)
     return failures
 
 
@@ -225,7 +230,7 @@ async def check_boot(machine: Machine, session: Session) -> BootCheck:
                 verdicts[place.encryption] = outcome
             elif isinstance(outcome, str):
                 verdicts[place.encryption] = None
-    await _record_boot(session, verdicts)
+    await change_record(session, partial(_with_verdicts, verdicts))
     return check
 
 
@@ -236,12 +241,9 @@ async def _on_drive(work: Callable[..., str], *arguments: object) -> str | Sheep
 
 async def _is_dead(session: Session, place: NodeRecord, error: SheepError) -> bool:
     """A dead drive's mapping stays open until its node is removed. Health reports that node."""
-    return isinstance(error, _UnreadableError) and not await _runs(session, place.id)
-
-
-async def _runs(session: Session, node: int) -> bool:
     # Not by the map: if the only node has died, no leader marks it as down.
-    return await session.store.get(session.keys.alive_node(node)) is not None
+    alive = session.keys.alive_node(place.id)
+    return isinstance(error, _UnreadableError) and await session.store.get(alive) is None
 
 
 def _header_of(machine: Machine, device: Path, place: NodeRecord) -> luks.Header:
@@ -283,32 +285,29 @@ def _keep_unlockable(machine: Machine, device: Path, place: NodeRecord) -> str:
     return boot_unlock.keep_unlockable(machine, device, header, place.id)
 
 
-async def _record_boot(session: Session, verdicts: Mapping[str, StaysLockedError | None]) -> None:
+async def change_record(
+    session: Session, change: Callable[[EncryptionRecord], EncryptionRecord]
+) -> None:
+    """Apply a change to the cluster's record of encryption. Only news is written."""
     path = session.keys.setting(ENCRYPTION.name)
-    errors = {uuid: error for uuid, error in verdicts.items() if error}
 
     async def decide(draft: Draft) -> None:
         old = await draft.get(path, EncryptionRecord) or EncryptionRecord()
-        locked = {uuid: why for uuid, why in old.locked.items() if uuid not in verdicts}
-        remedies = {uuid: what for uuid, what in old.remedies.items() if uuid not in verdicts}
-        for uuid, error in errors.items():
-            locked[uuid], remedies[uuid] = str(error), error.remedy
-        if (new := replace(old, locked=locked, remedies=remedies)) != old:
+        if (new := change(old)) != old:
             draft.put(path, new)
 
     await session.catalog.records.commit(decide)
 
 
-async def _record(session: Session, sealed: Mapping[str, str], gone: Collection[str]) -> None:
-    path = session.keys.setting(ENCRYPTION.name)
-
-    async def decide(draft: Draft) -> None:
-        old = await draft.get(path, EncryptionRecord) or EncryptionRecord()
-        drives = {uuid: key for uuid, key in {**old.drives, **sealed}.items() if uuid not in gone}
-        if drives != old.drives:
-            draft.put(path, replace(old, drives=drives))
-
-    await session.catalog.records.commit(decide)
+def _with_verdicts(
+    verdicts: Mapping[str, StaysLockedError | None], old: EncryptionRecord
+) -> EncryptionRecord:
+    locked = {uuid: why for uuid, why in old.locked.items() if uuid not in verdicts}
+    remedies = {uuid: what for uuid, what in old.remedies.items() if uuid not in verdicts}
+    for uuid, error in verdicts.items():
+        if error:
+            locked[uuid], remedies[uuid] = str(error), error.remedy
+    return replace(old, locked=locked, remedies=remedies)
 
 
 def describe_failures(failures: Mapping[int, str]) -> list[str]:

@@ -7,6 +7,7 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain, count, pairwise
 from pathlib import Path
 
@@ -55,11 +56,8 @@ def disk_steps(
     has_others = _enabled(machine) or set(settings_files(machine)) - {settings}
     needs_port = place != machine.first_place or (has_others and not is_enabled(machine, place))
     if needs_port and not (place == preferred and _is_default_port_free(machine, place)):
-        yield Step(
-            f"its port in {settings}",
-            lambda: _give_port(machine, settings),
-            lambda: "--listen" in _options(settings),
-        )
+        give_port = partial(_give_port, machine, settings)
+        yield Step(f"its port in {settings}", give_port, lambda: "--listen" in _options(settings))
     if device_class:
         yield set_class(machine, place, device_class)
     yield start
@@ -96,11 +94,8 @@ def repeat_failed_export(machine: Machine) -> None:
 def stop_daemon(machine: Machine, place: Path) -> Step:
     """Return the step that ends the daemon of a data directory for good."""
     unit = f"{host_plan.unit_of(place)}.service"
-    return Step(
-        f"stop and disable {unit}",
-        lambda: machine.run("systemctl", "disable", "--now", unit),
-        lambda: not departure.services(machine, unit),
-    )
+    disable = partial(machine.run, "systemctl", "disable", "--now", unit)
+    return Step(f"stop and disable {unit}", disable, lambda: not departure.services(machine, unit))
 
 
 def release_place(machine: Machine, place: Path, *, keeps_settings: bool = False) -> Step:
@@ -211,8 +206,8 @@ def _is_free(machine: Machine, place: Path) -> bool:
 
 def _enabled(machine: Machine) -> set[str]:
     """Return the names of the data directories whose daemons start at boot."""
-    links = machine.local_units.glob("*.wants/sheepfs-storaged@*.service")
-    return {link.stem.partition("@")[2] for link in links}
+    units = machine.enabled_units("sheepfs-storaged@*.service")
+    return {unit.removesuffix(".service").partition("@")[2] for unit in units}
 
 
 def _is_default_port_free(machine: Machine, place: Path) -> bool:

@@ -116,11 +116,9 @@ def _looks_blank(machine: Machine, drive: Path) -> bool:
 
 
 def _without_full_check(plan: Plan) -> Plan:
-    return replace(
-        plan,
-        erases=[replace(erasure, is_only_sampled=True) for erasure in plan.erases],
-        notes=[_ONLY_SAMPLED if note == _CHECKED_WHOLE else note for note in plan.notes],
-    )
+    erases = [replace(erasure, is_only_sampled=True) for erasure in plan.erases]
+    notes = [_ONLY_SAMPLED if note == _CHECKED_WHOLE else note for note in plan.notes]
+    return replace(plan, erases=erases, notes=notes)
 
 
 def _check_size(erasure: Erasure, least_bytes: int) -> None:
@@ -152,9 +150,8 @@ def _plan_new_encrypted(
         return plan_encryption(machine, drive, encryption, what, is_harmless=True)
     if not host_plan.is_formatted(machine, drive):
         found = devices.formatting(machine, drive)
-        return plan_encryption(
-            machine, drive, encryption, found.what, is_harmless=found.is_harmless
-        )
+        what, is_harmless = found.what, found.is_harmless
+        return plan_encryption(machine, drive, encryption, what, is_harmless=is_harmless)
     if machine.is_busy(drive) or any(host_plan.listed_places(machine, drive).values()):
         raise UsageError(
             f"this cluster encrypts its drives, but {drive} is plain and still set up here. Release"
@@ -217,13 +214,9 @@ def before_mount(machine: Machine, drive: Path, plan: Plan, encryption: Encrypti
         if not (is_known or host_plan.is_formatted(machine, drive)):
             raise UsageError(f"{drive} has other content than the plan showed, and is left alone")
         is_sampled = any(each.is_only_sampled for each in plan.erases)
+        keyring, check = encryption.keyring, trio.from_thread.check_cancelled
         encrypted_drives.encrypt(
-            machine,
-            drive,
-            header,
-            encryption.keyring,
-            check_cancelled=trio.from_thread.check_cancelled,
-            trusts_samples=is_sampled,
+            machine, drive, header, keyring, check_cancelled=check, trusts_samples=is_sampled
         )
 
     return [Step(f"encrypt {drive}", partial(trio.to_thread.run_sync, encrypt))]

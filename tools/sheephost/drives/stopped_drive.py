@@ -29,11 +29,8 @@ async def proof_if_stopped(
     machine: Machine, view: ClusterView, nodes: list[int], purpose: str
 ) -> Proof | None:
     """Return the proof for those of the nodes that are down, but whose drives work in this host."""
-    down = [
-        node
-        for node in nodes
-        if node not in view.up(nodes) and view.drives[node].state not in (FAILED, HANGING)
-    ]
+    up, broken = view.up(nodes), (FAILED, HANGING)
+    down = [node for node in nodes if node not in up and view.drives[node].state not in broken]
     if not down:
         return None
     places = await view.session.catalog.places.all()

@@ -56,9 +56,8 @@ class ClusterView:
     async def of_map(cls, session: Session, found: ClusterMap) -> ClusterView:
         """Ask etcd alone, so that no dead node is waited for. Raises SheepError."""
         members, drives = await session.store.members(), await drives_with(session, found, {})
-        return cls(
-            session, found, {}, members, hosts_of(found, {}, members, {}, (), drives), drives
-        )
+        hosts = hosts_of(found, {}, members, {}, (), drives)
+        return cls(session, found, {}, members, hosts, drives)
 
     def up(self, nodes: Collection[int]) -> list[int]:
         """Return those of the nodes that the map counts as up."""
@@ -113,18 +112,14 @@ class ClusterView:
             for node in unheard(self.map)
             if node in dropped
         ]
-        return Plan(
-            refusals=refusals,
-            last_copies=last_copies,
-            survival=self._survival(replace(self.map, nodes=left), nodes, drained, members),
-        )
+        survival = self._survival(replace(self.map, nodes=left), nodes, drained, members)
+        return Plan(refusals=refusals, last_copies=last_copies, survival=survival)
 
     async def plan_loss(self, nodes: Collection[int], hosts: Collection[Host]) -> Plan:
         """Return what it costs if nodes, and etcd on hosts, vanish without being removed."""
+        lost = [member for member in self.members if any(is_at(member, host) for host in hosts)]
         members = [
-            member._replace(answers=False, is_asked=True)
-            if any(is_at(member, h) for h in hosts)
-            else member
+            member._replace(answers=False, is_asked=True) if member in lost else member
             for member in self.members
         ]
         last_copies = await self._last_data(nodes) + await self._last_metadata(members)
@@ -155,10 +150,8 @@ class ClusterView:
 
     async def _last_metadata(self, members: Sequence[EtcdMember]) -> list[str]:
         """Name the metadata if a plan leaves only these members, and none is known to be intact."""
-        is_kept = any(member.is_usable for member in members)
-        return (
-            [] if is_kept or members == list(self.members) or await self.is_empty() else [METADATA]
-        )
+        is_kept = any(member.is_usable for member in members) or members == list(self.members)
+        return [] if is_kept or await self.is_empty() else [METADATA]
 
     async def _last_data(self, nodes: Collection[int]) -> list[str]:
         """Name the data on these nodes that no other running node can supply."""

@@ -84,12 +84,9 @@ async def _await_locks(machine: Machine, where: Where, mount: str) -> bool:
             with suppress(*NO_ANSWER):
                 async with machine.open_session(where) as session:
                     locks = (await session.catalog.vdis.locks()).values()
-                held = {
-                    (lock.vdi, lock.generation)
-                    for lock in locks
-                    if lock.owner.startswith(f"{host}:")
-                    and front_of(lock.owner).endswith(f":{mount}")
-                }
+                on_host = (lock for lock in locks if lock.owner.startswith(f"{host}:"))
+                own = (lock for lock in on_host if front_of(lock.owner).endswith(f":{mount}"))
+                held = {(lock.vdi, lock.generation) for lock in own}
                 # Locks that come later are those of the mount that runs.
                 former = held if former is None else former & held
                 if not former:

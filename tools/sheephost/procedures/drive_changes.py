@@ -185,18 +185,14 @@ async def _remove(
 
 
 async def _plan_addition(
-    machine: Machine,
-    session: Session,
-    new: NewDrive,
-    encryption: Encryption,
-    old: int | None = None,
+    machine: Machine, session: Session, new: NewDrive, encryption: Encryption, old: int = 0
 ) -> Plan:
     """Return the plan for a new drive, which may replace the node `old`."""
     drive, device_class = new
     place = host_disks.place_for(machine, drive)
     *prepare, start = host_disks.disk_steps(machine, drive, device_class)
     members = (await session.cluster_map()).nodes
-    if old is not None and old in members:
+    if old and old in members:
         mark = host_disks.note_replacement(machine, place, old)
         node = node_on(machine, drive, session.config.cluster)
         if node == old:

@@ -27,8 +27,9 @@ from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.system import enrollment, host_etcd, host_plan
+from sheephost.system.enrollment import is_init_begun
 from sheephost.system.host_etcd import Ports
-from sheephost.system.host_plan import HostPlan
+from sheephost.system.host_plan import HostPlan, has_identity
 from sheephost.system.invitations import make_token
 
 
@@ -97,7 +98,7 @@ async def _plan_init(
     machine: Machine, plan: HostPlan, address: str, encryption: Encryption
 ) -> Plan:
     host_plan.check_storage(machine, plan.disk, plan.network)
-    for host in () if enrollment.is_init_begun(machine) else plan.hosts:
+    for host in () if is_init_begun(machine) else plan.hosts:
         # The etcd that Debian starts at its installation listens only on localhost.
         if host != address and machine.listens(host, plan.ports.clients):
             raise UsageError(
@@ -106,15 +107,13 @@ async def _plan_init(
             )
     drive = plan.disk or machine.first_place
     certify = partial(enrollment.make_authority, machine, plan.cluster, address)
-    get_identity = None if host_plan.has_identity(machine) else certify
+    get_identity = None if has_identity(machine) else certify
     cluster = await _begun_cluster(machine, plan, drive)
     use = await plan_drive(machine, drive, machine.first_place, cluster, encryption=encryption)
     plan = replace(plan, before_mount=before_mount(machine, drive, use, encryption))
     # Etcd gets the setting only after the last step, and a second attempt may lack the flag.
-    record, is_recorded = (
-        partial(enrollment.note_init_encrypts, machine),
-        partial(enrollment.init_encrypts, machine),
-    )
+    record = partial(enrollment.note_init_encrypts, machine)
+    is_recorded = partial(enrollment.init_encrypts, machine)
     remember = Step("note that the cluster encrypts its drives", record, is_recorded)
     first = [remember] if encryption.is_required else []
     return replace(use, steps=[*first, *host_plan.steps(machine, plan, address, get_identity, [])])
@@ -122,11 +121,7 @@ async def _plan_init(
 
 async def _begun_cluster(machine: Machine, plan: HostPlan, drive: Path) -> str:
     """Return the id of the cluster for which an earlier attempt has made a node; or nothing."""
-    if not (
-        enrollment.is_init_begun(machine)
-        and host_plan.has_identity(machine)
-        and content_of(machine, drive)
-    ):
+    if not (is_init_begun(machine) and has_identity(machine) and content_of(machine, drive)):
         return ""
     if in_place := content_of(machine, machine.first_place):
         return in_place.cluster

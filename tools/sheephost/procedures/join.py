@@ -15,6 +15,7 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity import files
 from sheepfs.identity.credentials import Peer, describe, is_early
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.identity.private_key import make_key, private_pem, public_pem
 from sheepfs.identity.roles import Role
 from sheepfs.identity.succession import checked_authorities
@@ -35,8 +36,9 @@ from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.restore.sealing import take_key
 from sheephost.system import enrollment, host_etcd, host_plan
+from sheephost.system.enrollment import host_name
 from sheephost.system.host_etcd import HostEtcd, Ports, place_for_former_data
-from sheephost.system.host_plan import HostPlan
+from sheephost.system.host_plan import HostPlan, has_identity, has_node
 from sheephost.system.known_cluster import ALERTS, SCHEDULER, KnownCluster, look_at_cluster
 from sheephost.system.token import Token
 
@@ -91,7 +93,7 @@ async def join(machine: Machine, operator: Operator, token: Token, options: Opti
         get_identity: Callable[[], None] | None = None
         if not operator.is_dry_run:
             get_identity = await _certificate(machine, token, bearer, address)
-        elif not host_plan.has_identity(machine):
+        elif not has_identity(machine):
             get_identity = partial(host_plan.share_identity, machine)
     others = [host for host in hosts if host != address]
     all_steps = [*first_steps, *host_plan.steps(machine, plan, address, get_identity, others)]
@@ -135,7 +137,7 @@ async def _check_membership(
     host belongs to it.
     """
     try:
-        enrollment.refuse_second_cluster(machine, token.files.get(files.AUTHORITY, ""))
+        enrollment.refuse_second_cluster(machine, token.files.get(AUTHORITY, ""))
     except UsageError:
         own = set(restore_source.own_drives(machine).values())
         with suppress(SheepError):
@@ -215,9 +217,7 @@ def _report(plan: HostPlan, cluster: KnownCluster, node: int | None) -> Iterator
 
 async def _look(machine: Machine, token: Token, bearer: Peer, unpacked: Path) -> KnownCluster:
     """Ask the cluster with the token, or with this host's certificate if the token has expired."""
-    if bearer.is_over and (
-        not host_plan.has_identity(machine) or describe(machine.identity_dir).is_over
-    ):
+    if bearer.is_over and (not has_identity(machine) or describe(machine.identity_dir).is_over):
         raise UsageError(_EXPIRED)
     machine.use_identity(machine.identity_dir if bearer.is_over else unpacked)
     return await look_at_cluster(machine, token)
@@ -248,9 +248,7 @@ def _check_drive(machine: Machine, plan: HostPlan, cluster: KnownCluster) -> int
     host_plan.check_storage(machine, plan.disk, plan.network)
     place = machine.first_place
     own_drives = [drive for drive in cluster.absent if drive.mount_point == drive.directory != ""]
-    if own_drives and not (
-        plan.disk or host_plan.is_mounted(machine, place) or host_plan.has_node(place)
-    ):
+    if own_drives and not (plan.disk or host_plan.is_mounted(machine, place) or has_node(place)):
         raise UsageError(
             f"this host had a drive in the cluster: {own_drives[0].label}. Name that drive, or a"
             " new one, with --drive. `lsblk -o NAME,LABEL,SERIAL` shows today's names"
@@ -307,7 +305,7 @@ def _open_as_member(machine: Machine, plan: HostPlan) -> AbstractAsyncContextMan
 
 async def _revoke_former(machine: Machine, plan: HostPlan) -> None:
     async with _open_as_member(machine, plan) as session:
-        await enrollment.revoke_host(machine, session, enrollment.host_name(machine))
+        await enrollment.revoke_host(machine, session, host_name(machine))
 
 
 def _check_part(options: Options, hosts: list[str], address: str | None, role: Role) -> None:
@@ -357,7 +355,7 @@ async def _certificate(
     """
     mine: Peer | None = None
     with suppress(UsageError):
-        if host_plan.has_identity(machine) and not is_early(machine.identity_dir):
+        if has_identity(machine) and not is_early(machine.identity_dir):
             mine = describe(machine.identity_dir)
     if bearer.is_over:
         if mine is None or mine.is_over:
@@ -370,34 +368,25 @@ async def _certificate(
         # A certificate that etcd also uses must name the host's address.
         if mine is not None and is_valid and address in (None, *mine.addresses):
             return None
-        security, known_at = (
-            await session.setting("security", SecurityRecord()),
-            enrollment.addresses(address),
-        )
+        security = await session.setting("security", SecurityRecord())
+        known_at = enrollment.addresses(address)
         if mine is not None and is_valid and mine.role is bearer.role:
             # Keep this host's id: a new one would leave the old identity behind.
             machine.use_identity(machine.identity_dir)
             own = public_pem(enrollment.read_key(machine.identity_dir))
             new = await enrollment.ask_for_certificate(machine, session, own, known_at=known_at)
-            return partial(files.replace, machine.identity_dir / files.CERTIFICATE, new)
+            return partial(files.replace, machine.identity_dir / CERTIFICATE, new)
         certificate = await enrollment.ask_for_certificate(
-            machine,
-            session,
-            public_pem(key),
-            enrollment.host_name(machine),
-            known_at,
-            security.trusted,
+            machine, session, public_pem(key), host_name(machine), known_at, security.trusted
         )
     # The authority may have been rotated since the token was made.
     assert session.store.identity is not None
-    authorities = (
-        checked_authorities(security, session.store.identity) or token.files[files.AUTHORITY]
-    )
+    authorities = checked_authorities(security, session.store.identity) or token.files[AUTHORITY]
     return partial(_replace, machine, private_pem(key), certificate, authorities.encode())
 
 
 def _replace(machine: Machine, key: bytes, certificate: bytes, authorities: bytes) -> None:
-    for file in (files.KEY, files.CERTIFICATE):
+    for file in (KEY, CERTIFICATE):
         (machine.identity_dir / file).unlink(missing_ok=True)
     files.write_identity(machine.identity_dir, key, certificate, authorities)
     host_plan.share_identity(machine)

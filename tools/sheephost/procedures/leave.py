@@ -8,7 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -62,20 +62,20 @@ async def leave(machine: Machine, operator: Operator, where: Where) -> Left:
     # If there is data, the cluster may be in use even though init did not finish.
     if is_init_begun(machine) and not departure.left_data(machine):
         note("`sheepctl cluster init` did not finish here: undoing its changes")
-        return await _carry_out(machine, operator, partial(_plan_unused, machine))
+        plan = await _approve(machine, operator, partial(_plan_unused, machine))
+        return await _carry_out(machine, operator, plan)
     if await _is_revoked(machine, where):
         note("this host's certificate is revoked: only local cleanup is left")
-        return await _carry_out(machine, operator, partial(_plan_revoked, machine))
+        plan = await _approve(machine, operator, partial(_plan_revoked, machine))
+        return await _carry_out(machine, operator, plan)
     where = await with_current_members(machine, where)
     async with machine.open_session(where) as session, AsyncExitStack() as record:
-
-        async def begin(plan: Plan) -> None:
-            # Without that step, the whole cluster ends, and nobody is left to read a record.
-            if any(step.what == _REVOKE for step in plan.steps):
-                await record.enter_async_context(recording(machine, operator, session, "leave"))
-
         planner = partial(_plan, machine, session, record, operator.accepts_loss)
-        return await _carry_out(machine, operator, planner, begin)
+        plan = await _approve(machine, operator, planner)
+        # Without that step, the whole cluster ends, and nobody is left to read a record.
+        if any(step.what == _REVOKE for step in plan.steps):
+            await record.enter_async_context(recording(machine, operator, session, "leave"))
+        return await _carry_out(machine, operator, plan)
 
 
 async def _is_revoked(machine: Machine, where: Where) -> bool:
@@ -89,12 +89,9 @@ async def _is_revoked(machine: Machine, where: Where) -> bool:
 
 async def _plan_unused(machine: Machine) -> Plan:
     """Return the plan for a host that nothing depends on. It involves no other host."""
-    ends = [
-        departure.end_mounts(machine),
-        departure.end_services(machine),
-        departure.end_etcd(machine),
-    ]
-    return Plan([*ends, departure.forget_cluster(machine)], erases=_spare_etcd(machine))
+    mounts, services = departure.end_mounts(machine), departure.end_services(machine)
+    steps = [mounts, services, departure.end_etcd(machine), departure.forget_cluster(machine)]
+    return Plan(steps, erases=_spare_etcd(machine))
 
 
 async def _plan_revoked(machine: Machine) -> Plan:
@@ -109,19 +106,12 @@ async def _plan_revoked(machine: Machine) -> Plan:
 
 def _spare_etcd(machine: Machine) -> list[Erasure]:
     """Describe this host's data of etcd, which others have too, or which names no disk."""
-    return (
-        [replace(departure.etcd_erasure(machine), is_harmless=True)]
-        if host_etcd.is_ours(machine)
-        else []
-    )
+    if not host_etcd.is_ours(machine):
+        return []
+    return [replace(departure.etcd_erasure(machine), is_harmless=True)]
 
 
-async def _carry_out(
-    machine: Machine,
-    operator: Operator,
-    planner: Planner,
-    begin: Callable[[Plan], Awaitable[None]] | None = None,
-) -> Left:
+async def _approve(machine: Machine, operator: Operator, planner: Planner) -> Plan:
     async def unless_disks_are_open() -> Plan:
         if programs := departure.programs_with_disks(machine):
             raise TerminalError(
@@ -131,8 +121,10 @@ async def _carry_out(
         return await planner()
 
     (plan,) = await approve(operator, unless_disks_are_open)
-    if begin:
-        await begin(plan)
+    return plan
+
+
+async def _carry_out(machine: Machine, operator: Operator, plan: Plan) -> Left:
     await execute(operator, plan)
     return Left(plan, [] if operator.is_dry_run else departure.left_data(machine))
 

@@ -34,7 +34,7 @@ from sheephost.plan.guard import run_plan
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
-from sheephost.plan.unfinished import Work, record_on
+from sheephost.plan.unfinished import LAST_WORD_S, Work, record_on
 from sheephost.procedures import upgrade
 from sheephost.system import running_programs, trial_start
 from sheephost.system.etcd_restart import EtcdRestart
@@ -51,7 +51,6 @@ SHORTEST_TURN_S = 3600.0
 STARTING_S = 30.0
 """How long an enabled service that this command has not restarted may take to come up."""
 NOTE_EVERY_S = 15.0
-LAST_WORD_S = 10.0
 Obstacle = Callable[[], Awaitable[str]]
 """Returns what is in the way; an empty string if nothing is."""
 

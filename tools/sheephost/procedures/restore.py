@@ -229,16 +229,10 @@ async def _other_hosts(machine: Machine, export: Export, plan: HostPlan) -> Plan
             f" the VMs down, and run on each host: {_STOP}"
         )
         return Plan(refusals=[refusal])
-    silent = sorted({host for (host, _), is_open in answers if is_open is None})
-    doubts = {
-        "A program listens at the former address": sorted(former_only),
-        "No answer from": silent,
-    }
-    warnings = [
-        f"{what} {', '.join(hosts)}. Make sure that the cluster does not run there."
-        for what, hosts in doubts.items()
-        if hosts
-    ]
+    silent = {host for (host, _), is_open in answers if is_open is None}
+    doubts = [("A program listens at the former address", former_only), ("No answer from", silent)]
+    advice = "Make sure that the cluster does not run there."
+    warnings = [f"{what} {', '.join(sorted(hosts))}. {advice}" for what, hosts in doubts if hosts]
     return Plan(warnings=warnings)
 
 

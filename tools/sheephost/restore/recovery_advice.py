@@ -218,6 +218,5 @@ def _to_finish(seen: Situation) -> Advice:
     if seen.is_held:
         why = ["The VMs can run. No space is freed until you confirm that nothing is missing."]
         return Advice(RELEASE, [HERE], why)
-    return Advice(
-        "", [], ["No recovery is under way. After one, run: sheepctl cluster check --repair"]
-    )
+    why = ["No recovery is under way. After one, run: sheepctl cluster check --repair"]
+    return Advice("", [], why)

@@ -20,6 +20,7 @@ from sheepfs.core.metadata_export import Export
 from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.identity.cluster_key import ClusterKey
 from sheepfs.metadata.transactions import Draft
+from sheephost.drives.drive_sealing import change_record
 from sheephost.restore import restore_source
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import superblock
@@ -115,13 +116,10 @@ async def expect_proofs(session: Session) -> None:
     prefix = session.keys.backup_targets
     stored, _ = await session.store.list(prefix)
     names = [each.key.removeprefix(prefix) for each in stored]
-    path = session.keys.setting(ENCRYPTION.name)
 
-    async def decide(draft: Draft) -> None:
-        old = await draft.get(path, EncryptionRecord) or EncryptionRecord()
+    def with_all(old: EncryptionRecord) -> EncryptionRecord:
         drives = dict.fromkeys(nodes, "") | old.drive_copies
         targets = dict.fromkeys(names, "") | old.target_copies
-        if (new := replace(old, drive_copies=drives, target_copies=targets)) != old:
-            draft.put(path, new)
+        return replace(old, drive_copies=drives, target_copies=targets)
 
-    await session.catalog.records.commit(decide)
+    await change_record(session, with_all)

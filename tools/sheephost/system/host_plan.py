@@ -189,16 +189,12 @@ def member_steps(
         etcd = HostEtcd(machine, address, machine.identity_dir, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(machine, etcd, start), etcd.is_running)
-        add, is_added = (
-            partial(host_etcd.add_drop_in, machine),
-            partial(host_etcd.has_drop_in, machine),
-        )
+        add = partial(host_etcd.add_drop_in, machine)
+        is_added = partial(host_etcd.has_drop_in, machine)
         yield Step("etcd's wait for the network at boot", add, is_added)
-    yield Step(
-        f"settings in {machine.settings_file}",
-        lambda: change_settings(machine, _settings(machine, plan)),
-        lambda: _is_set(machine, plan),
-    )
+    settings = _settings(machine, plan)
+    change = partial(change_settings, machine, settings)
+    yield Step(f"settings in {machine.settings_file}", change, partial(_is_set, machine, settings))
 
 
 def service_steps(machine: Machine, plan: HostPlan, address: str | None) -> Iterator[Step]:
@@ -293,9 +289,9 @@ def _settings(machine: Machine, plan: HostPlan) -> dict[str, str]:
     }
 
 
-def _is_set(machine: Machine, plan: HostPlan) -> bool:
+def _is_set(machine: Machine, settings: Mapping[str, str]) -> bool:
     text = config_files.read(machine.settings_file)
-    return text == config_files.with_settings(text, _settings(machine, plan))
+    return text == config_files.with_settings(text, settings)
 
 
 def change_settings(machine: Machine, settings: Mapping[str, str]) -> None:

@@ -25,6 +25,7 @@ from sheepfs.admin.health.report.redaction import REMOVED, SECRET_NAME, secrets_
 from sheepfs.core.errors import MALFORMED, SheepError, TerminalError
 from sheepfs.runtime import service
 from sheepfs.runtime.host_settings import SETTINGS, read_file
+from sheephost.system.running_programs import SERVICES
 
 ALERTS_STATE = Path("/var/lib/sheepfs-alerts")
 PROGRAM_S = PATIENCE_S - 5
@@ -40,19 +41,7 @@ COMMANDS = {
     "file systems": "df --human-readable --print-type -t ext4 -t xfs -t btrfs -t zfs",
     "network": "ip -statistics address",
 }
-_OTHER_SERVICES = (
-    "alerts",
-    "console",
-    "csi",
-    "ebs",
-    "export",
-    "follow",
-    "linger",
-    "restart",
-    "scheduler",
-    "smart",
-    "upkeep",
-)
+_OTHER_SERVICES = sorted([*SERVICES, "export", "linger", "restart", "smart", "upkeep"])
 JOURNALS = {
     "the log of the storage daemons": ["--unit=sheepfs-storaged@*"],
     "the log of the mounts": ["--unit=sheepfs-mount@*"],

@@ -19,8 +19,8 @@ from sheephost.system import host_etcd
 ETCD = "etcd.service"
 NODES = "sheepfs-storaged@*.service"
 MOUNTS = "sheepfs-mount@*.service"
-_SERVICES = ("follow", "scheduler", "alerts", "console", "ebs", "csi")
-STAGES = ((ETCD,), (NODES,), (MOUNTS,), tuple(f"sheepfs-{name}.service" for name in _SERVICES))
+SERVICES = ("follow", "scheduler", "alerts", "console", "ebs", "csi")
+STAGES = ((ETCD,), (NODES,), (MOUNTS,), tuple(f"sheepfs-{name}.service" for name in SERVICES))
 """Patterns of units, in the order of their restart. Each stage needs those before it."""
 _DELETED = " (deleted)"
 _INSTALLATION = Path(sheepfs.__file__).parent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepctl.commands.cluster_recover import token_of
+from sheepfs.admin.repair.losses import token_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.records import FencingRecord, LockRecord
 
