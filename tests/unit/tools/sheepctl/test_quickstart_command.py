@@ -66,7 +66,7 @@ def test_a_mount_of_others_is_not_taken_for_its_own(cluster, monkeypatch, tmp_pa
         quickstart._mount_point(cluster, str(tmp_path / "mnt"))
 
 
-def test_a_missing_package_is_named_with_the_option_that_needs_it(monkeypatch):
+def test_a_missing_package_is_named_with_the_option_that_needs_it(machine, monkeypatch):
     monkeypatch.setattr(quickstart, "find_spec", lambda module: module != "jinja2")
     with pytest.raises(TerminalError, match=r"--console needs .*\(jinja2\).*sheepfs\[console\]"):
-        quickstart._check_installed(ebs=False, console=True, mounts=False)
+        quickstart._check_installed(machine, ebs=False, console=True, mounts=False)
