@@ -46,8 +46,8 @@ async def remove_nodes(
     """
     async with machine.open_session(where) as session:
         is_done = not operator.is_dry_run
-        if is_done:
-            await _end_finished_removals(machine, session, ids)
+        if is_done and await _end_finished_removals(machine, session, ids):
+            return Removal(list(dict.fromkeys(ids)), is_done)
         nodes, _ = await known_nodes(session, ids)
         planner = partial(_plan, machine, operator, session, nodes, drains, announces)
         (plan,) = await approve(operator, planner)
@@ -65,13 +65,18 @@ async def remove_nodes(
     return Removal(nodes, is_done)
 
 
-async def _end_finished_removals(machine: Machine, session: Session, nodes: Sequence[int]) -> None:
-    """End the records of earlier runs that were interrupted after they had removed a node."""
-    members = (await session.cluster_map()).nodes
+async def _end_finished_removals(machine: Machine, session: Session, nodes: Sequence[int]) -> bool:
+    """End the records of earlier runs that were interrupted after they had removed a node.
+
+    Returns whether nothing else is left to do.
+    """
+    members, left = (await session.cluster_map()).nodes, set(nodes)
     for node in nodes:
         work = Work(session, record_on(machine.name(), "node remove", subject=node_subject(node)))
         if node not in members and await work.holder():
             await work.end()
+            left.discard(node)
+    return not left
 
 
 async def _plan(
