@@ -48,21 +48,20 @@ def try_faults(name, is_wanted):
     trial = Trial(SCENARIOS[name])
     trial.run_without_faults()
     if not trial.problems:
-        for fault in Fault:
-            trial.run_all(
-                [each for each in trial.points if each.fault is fault and is_wanted(each)]
-            )
-    again = f"To try it again: cd tests; python -m sim.procedures {name} --history FILE"
-    assert not trial.problems, "\n".join([*trial.problems, again])
+        trial.run_all(list(filter(is_wanted, trial.points)))
+    again = f"To look into it: cd tests; python -m sim.procedures {name} --history FILE"
+    problems = "\n".join(trial.problems)
+    assert not problems, f"{problems}\n{again}"
 
 
 @slow
-@pytest.mark.parametrize("name", ["drive-add"])
-def test_a_command_that_is_killed_after_each_step_finishes_its_work(name):
-    try_faults(name, lambda point: (point.fault, point.where) == (Fault.KILL, "after the step"))
+@pytest.mark.parametrize("name", ["init-encrypted", "drive-replace", "leave"])
+def test_a_command_that_is_killed_before_each_step_finishes_its_work(name):
+    try_faults(name, lambda point: (point.fault, point.where) == (Fault.KILL, "before the step"))
 
 
 @in_soak
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_fault_at_any_point_loses_nothing_and_is_reported_and_can_be_finished(name):
-    try_faults(name, lambda point: True)
+    # Ctrl-C inside a step runs the same handlers as around it. `python -m sim.procedures` tries it.
+    try_faults(name, lambda point: point.fault is not Fault.CTRL_C or "the step" in point.where)

@@ -6,6 +6,7 @@ order of events is still the seed's.
 
 from __future__ import annotations
 
+import sys
 import threading
 import types
 from collections.abc import Awaitable, Callable, Coroutine
@@ -27,7 +28,8 @@ class _Stack:
     def __init__(self, *, is_main: bool) -> None:
         self.is_main = is_main
         self.inbox, self.outbox = SimpleQueue(), SimpleQueue()
-        serve = partial(copy_context().run, self._serve, dict(vars(GLOBAL_RUN_CONTEXT)))
+        trios = dict(vars(GLOBAL_RUN_CONTEXT)), sys.get_asyncgen_hooks()
+        serve = partial(copy_context().run, self._serve, *trios)
         threading.Thread(target=serve, daemon=True).start()
 
     def __enter__(self) -> _Stack:
@@ -36,8 +38,10 @@ class _Stack:
     def __exit__(self, *_: object) -> None:
         self.inbox.put(None)
 
-    def _serve(self, trios: dict[str, Any]) -> None:
-        vars(GLOBAL_RUN_CONTEXT).update(trios)
+    def _serve(self, run_context: dict[str, Any], hooks: tuple) -> None:
+        """Take over what trio keeps for its own thread, and call functions until there is none."""
+        vars(GLOBAL_RUN_CONTEXT).update(run_context)
+        sys.set_asyncgen_hooks(*hooks)
         _HERE.stack = self
         while function := self.inbox.get():
             self.outbox.put(outcome.capture(function))

@@ -202,7 +202,7 @@ class Client(FakeEtcd):
 
     async def grant(self, ttl_s: int) -> int:
         lease = await super().grant(ttl_s)
-        if isinstance(self._process, Command):
+        if isinstance(self._process, Command) and self.server is self._process.machine.site.etcd:
             self._process.leases.append(lease)
         return lease
 

@@ -84,6 +84,7 @@ class _Forced(Server):
     def __init__(self, data: Path, content: Saved, results: list[Saved]) -> None:
         super().__init__()
         self._data, self._results = data, results
+        self._ids = count(max(content.leases, default=0) + 1_000_000)
         self._snapshots = count(len(list(data.glob("member/snap/*.snap"))))
         self.found("https://127.0.0.1:2380", content).runs = True
         self.count_votes()

@@ -16,7 +16,10 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.records import IdentityRecord, NodeRecord, SecurityRecord
 from sheepfs.core.security_records import EncryptionRecord
 from sheepfs.identity.credentials import TOKEN
+from sheepfs.metadata.secret_records import SealRecord
+from sheephost.devices import drive_keys, luks
 from sheephost.machine import config_files
+from sim.procedures.cryptsetup import Header
 from sim.procedures.drives import Device
 from sim.procedures.faults import plain
 from sim.procedures.host import SimMachine
@@ -73,11 +76,18 @@ def _describe(machine: SimMachine, device: Device) -> str:
         return "unused"  # An attempt that is undone leaves its empty file system.
     words = ["plain"]
     if header := device.header:
-        words = ["encrypted", header.subsystem, "sealed" * bool(header.tokens)]
+        words = ["encrypted", header.subsystem, "sealed" * _is_sealed(machine.site, header)]
         words.append("with its key file" * (machine.drive_keys / f"{header.uuid}.key").exists())
     words.append("with a node" * (superblock.NAME in names))
     words.append("released" * ("released" in names))
     return ", ".join(filter(None, words))
+
+
+def _is_sealed(site: HostSite, header: Header) -> bool:
+    """Return whether a header has its key sealed with the cluster's current key."""
+    found = site.etcd.keys.get(site.keys.seal)
+    copies = drive_keys.sealed_copies(luks.Header("", tokens=header.tokens))
+    return bool(found) and SealRecord.decode(found.value).key_id in (c.key_id for c in copies)
 
 
 def _of_cluster(site: HostSite) -> Iterator[str]:

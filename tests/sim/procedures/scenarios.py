@@ -34,6 +34,7 @@ async def hosts(site: HostSite, guest: Guest, count=3, copies=2, options="") -> 
 
 
 encrypted_hosts = partial(hosts, options="--encrypt")
+one_encrypted_host = partial(encrypted_hosts, count=1, copies=1)
 
 
 async def encryption_turned_on(site: HostSite, guest: Guest, copies: int) -> None:
@@ -78,7 +79,7 @@ async def host3_is_reinstalled(site: HostSite, guest: Guest) -> str:
 
 
 async def all_systems_are_lost(site: HostSite, guest: Guest) -> None:
-    await hosts(site, guest, count=1, copies=1, options="--encrypt")
+    await one_encrypted_host(site, guest)
     await site.must("host1", f"cluster key --out {site.directory}/key")
     await site.must("host1", "metadata backup")
     await guest.add_disk("later.raw")
@@ -172,8 +173,8 @@ SCENARIOS = {
         gains=("host3: the node on sdc is active",),
     ),
     "drive-add-encrypted": Scenario(
-        "drive_changes.add_drive", encrypted_hosts, "host3", "drive add /dev/sdc",
-        gains=("host3: the node on sdc is active", "sdc is encrypted, sealed, with its key file"),
+        "drive_changes.add_drive", one_encrypted_host, "host1", "drive add /dev/sdc",
+        gains=("host1: the node on sdc is active", "sdc is encrypted, sealed, with its key file"),
     ),
     "drive-replace": Scenario(
         "drive_changes.replace_drive", partial(hosts, copies=1), "host3",
@@ -189,6 +190,11 @@ SCENARIOS = {
         "drive_encrypt.encrypt_drive", partial(encryption_turned_on, copies=3), "host3",
         "drive encrypt 3",
         gains=("host3: sdb is encrypted, sealed, with its key file, with a node",),
+        handover=Handover(
+            "An interrupted run starts the old node again, and no node may stop while one recovers.",
+            "node 3 is recovering",
+            ("drive encrypt 3",),
+        ),
     ),
     "drive-encrypt-drained": Scenario(
         "drive_encrypt.encrypt_drive", partial(encryption_turned_on, copies=1), "host3",
@@ -224,6 +230,13 @@ SCENARIOS = {
     "cluster-restore": Scenario(
         "restore.restore", all_systems_are_lost, "host1", RESTORE,
         gains=("host1: disk1 is on sdb", "host1: etcd.service is active"),
+        findings=("restore-holds-space",),
+        handover=Handover(
+            "A second restore would replace a cluster that works. Only the search for later data"
+            " is left, and health names its command (`adoption-due`).",
+            "etcd works on this host",
+            ("metadata adopt",),
+        ),
         unrecorded=_NO_CLUSTER,
     ),
     "metadata-release": Scenario(
@@ -236,8 +249,12 @@ SCENARIOS = {
         findings=_HOST_DOWN,
     ),
     "identity-rotate": Scenario(
-        "rotate.rotate", encrypted_hosts, "host1", "identity rotate --begin",
+        "rotate.rotate", one_encrypted_host, "host1", "identity rotate --begin",
         gains=("the authority's rotation is at",),
+        unrecorded=Unrecorded(
+            "Once the rotation has begun, health follows it until each host's upkeep has ended it.",
+            shown_by=("authority-rotating",),
+        ),
     ),
     "units": Scenario("units.install_units", installed_by_pip, "host1", "units"),
     "host-restart": Scenario(

@@ -139,7 +139,8 @@ class HostSite(World):
             await command.ended.wait()
         self.history.say(host, f"{self.printed.getvalue()}exit: {command.code} {command.error!r}")
         assert command.ended.is_set(), f"`sheepctl {line[:100]}` hangs"
-        for lease in command.leases:  # To wait for their end would only cost time.
+        # To wait for the end of its leases would only cost time.
+        for lease in () if self.etcd.is_down else command.leases:
             self.etcd.revoke(lease)
         return command
 

@@ -27,6 +27,7 @@ from sim.procedures.processes import Command
 from sim.procedures.site import HostSite
 from sim.scenario import Size, run
 
+LATER_S = 5.0
 _SIZE = Size(runs=10 * Size.runs, watches_health=False)
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 _NOT_NOW = SheepError, trio.TooSlowError
@@ -46,11 +47,11 @@ class Unrecorded(NamedTuple):
 
 
 class Handover(NamedTuple):
-    """Why it is right that a repeated command ends with a `refusal`, and which `lines` finish."""
+    """Why it is right that a repeated command ends with a `refusal`, and what finishes it later."""
 
     reason: str
     refusal: str
-    lines: tuple[str, ...] = ()
+    lines: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -150,6 +151,7 @@ class _Chain:
         await self._check_success(await self._site.type(scenario.host, self._typed, injector))
         assert scenario.procedure in self._site.called, f"it calls {self._site.called}"
         await self._check_end()
+        await trio.sleep(LATER_S)  # What holds in the end must last.
         trial.points, trial.finished = list(injector.points), facts_of(self._site)
         gained, lost = trial.finished - self._before, self._before - trial.finished
         for patterns, facts in (scenario.gains, gained), (scenario.loses, lost):
@@ -176,13 +178,20 @@ class _Chain:
                 line = named
                 continue
             line, now = self._typed, await self._settled([self._before, trial.finished])
-            if now == trial.finished != self._before:
+            if now == trial.finished != self._before and await self._gets_well(health):
                 break
             if now != self._before and not self._is_excused(health):
                 self.complain(f"health names no unfinished work: {_changes(trial.finished, now)}")
         await self._check_end()
-        now = await self._settled([trial.finished])
+        now = await self._settled([trial.finished], (0.2, 1, LATER_S))
         assert now == trial.finished, f"it ends otherwise: {_changes(trial.finished, now)}"
+
+    async def _gets_well(self, health: Health | None) -> bool:
+        with suppress(AssertionError):
+            if health and health.verdict != "ok":
+                await self._guest.wait_well(self._scenario.findings)
+            return True
+        return False
 
     def _is_excused(self, health: Health | None) -> bool:
         excuse = self._scenario.unrecorded
@@ -219,9 +228,9 @@ class _Chain:
             return health
         return None
 
-    async def _settled(self, expected: Collection[Facts]) -> Facts:
+    async def _settled(self, expected: Collection[Facts], pauses_s=(0.2, 1)) -> Facts:
         """Return the facts, after a moment in which the cluster may bring about one of these."""
-        for pause_s in 0.2, 1:
+        for pause_s in pauses_s:
             if (now := facts_of(self._site)) in expected:
                 return now
             await trio.sleep(pause_s)
@@ -230,6 +239,7 @@ class _Chain:
     async def _check_success(self, command: Command) -> None:
         handover = self._scenario.handover
         if handover and self._faults and handover.refusal in str(command.error):
+            await trio.sleep(LATER_S)
             for line in handover.lines:
                 await self._site.must(self._scenario.host, line)
         elif command.code != 0:
