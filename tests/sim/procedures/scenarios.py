@@ -191,7 +191,7 @@ SCENARIOS = {
         "drive encrypt 3",
         gains=("host3: sdb is encrypted, sealed, with its key file, with a node",),
         handover=Handover(
-            "An interrupted run starts the old node again, and no node may stop while one recovers.",
+            "An interrupted run starts the old node again, which may not stop while it recovers.",
             "node 3 is recovering",
             ("drive encrypt 3",),
         ),

@@ -219,14 +219,14 @@ class _Chain:
         self._check_drives()
         if not self._guest.has_disk or self._site.etcd.is_down:
             return None
+        health = None
         with suppress(*_NOT_NOW):
             health, now = await self._guest.health(), facts_of(self._site)
             if now != self._checked and health.verdict != "down":
                 await self._guest.check_secrets()
                 await self._guest.work()
                 self._checked = now
-            return health
-        return None
+        return health
 
     async def _settled(self, expected: Collection[Facts], pauses_s=(0.2, 1)) -> Facts:
         """Return the facts, after a moment in which the cluster may bring about one of these."""
