@@ -124,7 +124,7 @@ class Guest:
             assert authority.id == self._authority, "the authority is lost"
 
     def check_drives(self) -> None:
-        """Each copy that the map counts on is on a drive, and each drive with a node opens."""
+        """Each node of the map is on a drive, and each drive with a node opens."""
         nodes = set()
         for machine in self._site.machines:
             nodes.update(map(node_in, machine.first_place.parent.glob("*")))
@@ -139,5 +139,5 @@ class Guest:
                     keys += [each.opened({self.key.id: self.key}) for each in copies if self.key]
                     assert header.key in keys, f"no key opens the drive of node {node}"
         if self.has_disk and (found := self._site.map()):
-            needed = {n for groups in found.pools.values() for group in groups for n in group.sync}
-            assert needed <= nodes, f"the copies of nodes {needed - nodes} are erased, but needed"
+            erased = found.nodes.keys() - nodes
+            assert not erased, f"the drives of nodes {erased} are erased, but not removed"

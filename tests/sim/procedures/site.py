@@ -93,6 +93,8 @@ class HostSite(World):
                     for process in self.network.hosts.values():
                         process.die(silent=True)
                     self.nursery.cancel_scope.cancel()
+        # Trio idles once as it ends, which the clock takes for a hang if no daemon has ever run.
+        self.network.at(self.network.now + 1, lambda: None)
 
     @contextmanager
     def _installed(self) -> Iterator[None]:
