@@ -8,7 +8,7 @@ import trio
 
 from sim.procedures.guest import Guest
 from sim.procedures.site import HostSite
-from sim.procedures.trial import Handover, Scenario, Unrecorded
+from sim.procedures.trial import Handover, Leftover, Scenario, Unrecorded
 from sim.world import CLUSTER
 
 INIT = f"cluster init --name {CLUSTER} 10.0.0.1 10.0.0.2 10.0.0.3 --drive /dev/sdb"
@@ -108,15 +108,13 @@ async def installed_by_pip(site: HostSite, guest: Guest) -> None:
 
 
 _NO_CLUSTER = Unrecorded("The host reaches no cluster that could keep a record.")
+_BEFORE_THE_CLUSTER = Unrecorded(
+    "The record begins when etcd has the authority. Until then, a directory marks the work.",
+    holds=lambda site, _: site.host("host1").new_authority.exists(),
+)
 _NOT_A_MEMBER = Unrecorded(
     "Until its last steps the host is not a part of the cluster, and it stops no service. Nothing"
     " says that it is to become one: its administrator may as well give it up."
-)
-_AFTER_INIT = Handover(
-    "Once etcd has the authority, the cluster exists, and a second init must not touch it. The"
-    " host's timers run the commands that do the rest.",
-    "this host is in a cluster already",
-    ("host upkeep", "metadata backup"),
 )
 _FEWER_MEMBERS = ("etcd-member-down", "etcd-two-members")
 
@@ -124,14 +122,16 @@ SCENARIOS = {
     "init": Scenario(
         "init.init", nothing, "host1", INIT,
         gains=("host1: the node on sdb is active", "etcd checks its users"),
-        handover=_AFTER_INIT,
-        unrecorded=_NO_CLUSTER,
+        unrecorded=_BEFORE_THE_CLUSTER,
     ),
     "init-encrypted": Scenario(
         "init.init", nothing, "host1", f"{INIT} --encrypt",
         gains=("sdb is encrypted, sealed, with its key file, with a node", "is required"),
-        handover=_AFTER_INIT,
-        unrecorded=_NO_CLUSTER,
+        unrecorded=_BEFORE_THE_CLUSTER,
+        leftover=Leftover(
+            "The cluster works without the seal, and the daily upkeep tries again.",
+            "drive-key-unsealed", "host upkeep",
+        ),
     ),
     "join": Scenario(
         "join.join", partial(hosts, count=2), "host3", "join {token} --drive /dev/sdb",

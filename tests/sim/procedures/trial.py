@@ -39,11 +39,13 @@ class Unrecorded(NamedTuple):
     Attributes:
         step: this holds only from a fault in a step with this text on.
         shown_by: health must have a finding with one of these codes instead.
+        holds: says whether the reason applies to a site after a fault.
     """
 
     reason: str
     step: str = ""
     shown_by: tuple[str, ...] = ()
+    holds: Callable[[HostSite, Point], bool] = lambda *_: True
 
 
 class Handover(NamedTuple):
@@ -52,6 +54,17 @@ class Handover(NamedTuple):
     reason: str
     refusal: str
     lines: tuple[str, ...]
+
+
+class Leftover(NamedTuple):
+    """Why a command may succeed although a part has failed, which `line` then makes up for.
+
+    Health must have a finding with the code `shown_by` until then.
+    """
+
+    reason: str
+    shown_by: str
+    line: str
 
 
 @dataclass(frozen=True)
@@ -74,6 +87,7 @@ class Scenario:
     loses: tuple[str, ...] = ()
     unrecorded: Unrecorded | None = None
     handover: Handover | None = None
+    leftover: Leftover | None = None
     findings: tuple[str, ...] = ()
 
 
@@ -174,6 +188,9 @@ class _Chain:
             self._faults.append(injector.hit)
             trial.tried.append(injector.hit)
             health = await self._check_remains()
+            leftover = self._scenario.leftover
+            if command.code == 0 and leftover and leftover.shown_by in _codes(health):
+                await self._site.must(self._scenario.host, leftover.line)
             if named := _named_command(health, self._scenario.host):
                 line = named
                 continue
@@ -197,8 +214,9 @@ class _Chain:
         excuse = self._scenario.unrecorded
         if excuse is None or not any(excuse.step in each.step for each in self._faults):
             return False
-        codes = {finding.code for finding in health.findings} if health else set()
-        return not excuse.shown_by or bool(codes.intersection(excuse.shown_by))
+        if not excuse.holds(self._site, self._faults[-1]):
+            return False
+        return not excuse.shown_by or bool(_codes(health).intersection(excuse.shown_by))
 
     def _injector(self, is_wanted: Callable[[Point], bool] = lambda _: False) -> Injector:
         def watch() -> None:
@@ -217,12 +235,13 @@ class _Chain:
     async def _check_remains(self) -> Health | None:
         """Check data and keys as far as the cluster serves, and return its health if it has one."""
         self._check_drives()
-        if not self._guest.has_disk or self._site.etcd.is_down:
+        # The guest has no disk only in a new cluster, which exists once etcd checks its users.
+        if self._site.etcd.is_down or not (self._guest.has_disk or self._site.etcd.checks_users):
             return None
         health = None
         with suppress(*_NOT_NOW):
             health, now = await self._guest.health(), facts_of(self._site)
-            if now != self._checked and health.verdict != "down":
+            if self._guest.has_disk and now != self._checked and health.verdict != "down":
                 await self._guest.check_secrets()
                 await self._guest.work()
                 self._checked = now
@@ -262,6 +281,10 @@ def _named_command(health: Health | None, host: str) -> str:
         if named := re.search(rf"run `sheepctl (.*?)` on {host}", finding.remedy):
             return named[1]
     return ""
+
+
+def _codes(health: Health | None) -> set[str]:
+    return {finding.code for finding in health.findings} if health else set()
 
 
 def _unfinished(health: Health) -> list:

@@ -188,6 +188,18 @@ async def recorded(
         yield work
 
 
+@asynccontextmanager
+async def recorded_on_failure(session: Session, record: WorkRecord) -> AsyncIterator[None]:
+    """Write a record if the block fails. It is for a last part that must run without the record."""
+    try:
+        yield
+    except BaseException as error:
+        with trio.move_on_after(LAST_WORD_S, shield=True), suppress(SheepError):
+            await (work := Work(session, record)).take()
+            await work.end(_describe(error))
+        raise
+
+
 async def forget(
     session: Session, *, host: str = "", subjects: Collection[str] = ()
 ) -> list[WorkRecord]:

@@ -9,12 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from sheepfs.admin.base.session import Address, Where
 from sheepfs.admin.base.settings import ENCRYPTION
 from sheepfs.admin.repair.metadata_backups import expect_exports
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
+from sheepfs.identity.files import AUTHORITY_KEY
 from sheepfs.identity.roles import Role
 from sheepfs.runtime.feedback import note
+from sheepfs.runtime.host_settings import read_file
 from sheepfs.runtime.service import DEFAULT_CLUSTER
 from sheephost.drives.drive_content import content_of
 from sheephost.drives.drive_sealing import Encryption, try_to_seal
@@ -25,12 +28,16 @@ from sheephost.plan.guard import guarded
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import Work, record_on, recorded, recorded_on_failure
 from sheephost.restore.metadata_copies import copy_to_drives
 from sheephost.system import enrollment, host_etcd, host_plan
 from sheephost.system.enrollment import is_init_begun
 from sheephost.system.host_etcd import Ports
 from sheephost.system.host_plan import HostPlan, has_identity
 from sheephost.system.invitations import make_token
+from sheephost.system.known_cluster import with_current_members
+
+_COMMAND = "cluster init"
 
 
 class Options(NamedTuple):
@@ -61,6 +68,9 @@ class Created(NamedTuple):
 async def init(machine: Machine, operator: Operator, options: Options) -> Created:
     """Create a cluster, or finish an earlier attempt. Raises SheepError."""
     host_plan.check_host(machine, runs_etcd=True)
+    if not operator.is_dry_run and (where := await _unfinished_cluster(machine, options.cluster)):
+        note("the cluster exists already: only the last part is left, and options change nothing")
+        return await _finish(machine, await with_current_members(machine, where), options)
     enrollment.refuse_second_cluster(machine)
     check_cluster_name(options.cluster)
     hosts, address = host_plan.metadata_hosts(machine, options.hosts)
@@ -77,21 +87,44 @@ async def init(machine: Machine, operator: Operator, options: Options) -> Create
         operator.tell(line)
     if operator.is_dry_run:
         return Created(encrypts)
-    await _finish(machine, plan, encrypts)
-    return Created(encrypts, await make_token(machine, plan.etcd, plan.cluster, Role.NODE))
-
-
-async def _finish(machine: Machine, plan: HostPlan, encrypts: bool) -> None:
     machine.use_identity(machine.identity_dir)
-    if encrypts:  # First, because the command cannot be run again after the next step.
+    if encrypts:  # First, because a repeated command changes no setting after the next step.
         async with machine.open_session(plan) as session:
             await ENCRYPTION.change(session, required=True)
     async with machine.open_etcd(plan.etcd, machine.identity_dir) as store:
         await enrollment.keep_authority(machine, store, plan.cluster)
-    async with machine.open_session(plan) as session:
-        await try_to_seal(machine, session)
-        await expect_exports(session)
-    await copy_to_drives(machine, plan)
+    return await _finish(machine, plan, options)
+
+
+async def _finish(machine: Machine, where: Where, options: Options) -> Created:
+    words = [*options.hosts, "--name", options.cluster, "--mount", options.mount]
+    async with machine.open_session(where) as session:
+        async with recorded(machine, session, _COMMAND, words):
+            # The record takes over. If the mark stayed, `leave` and `host reset` could take a
+            # cluster that has been in use for months for one that was only begun.
+            enrollment.end_init(machine)
+            await try_to_seal(machine, session)
+            await expect_exports(session)
+        # A copy that had the record would bring it back at a restore.
+        async with recorded_on_failure(session, record_on(machine.name(), _COMMAND, words)):
+            await copy_to_drives(machine, where)
+            token = await make_token(machine, where.etcd, where.cluster, Role.NODE)
+            return Created((await ENCRYPTION.get(session)).required, token)
+
+
+async def _unfinished_cluster(machine: Machine, name: str) -> Where | None:
+    """Return where this host's cluster is, if it has this name and lacks only `_finish`."""
+    settings = read_file(machine.settings_file).values
+    is_kept = has_identity(machine) and not (machine.new_authority / AUTHORITY_KEY).exists()
+    if not is_kept or settings.get("SHEEPFS_CLUSTER") != name:
+        return None
+    where = Address(settings.get("SHEEPFS_ETCD", ""), name)
+    with suppress(SheepError):
+        machine.use_identity(machine.identity_dir)
+        async with machine.open_session(where) as session:
+            if await Work(session, record_on(machine.name(), _COMMAND)).holder():
+                return where
+    return where if is_init_begun(machine) else None
 
 
 async def _plan_init(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 import time
 from collections.abc import Sequence
@@ -118,12 +119,16 @@ async def keep_authority(machine: Machine, store: Etcd, cluster: str) -> None:
 
     Raises TerminalError: etcd has another cluster of this name.
     """
-    if not machine.new_authority.exists():
-        return
     if authority := _new_authority(machine):
         await _adopt(machine, store, Keys(cluster), authority)
-    shutil.rmtree(machine.new_authority)
-    sync(machine.new_authority.parent)
+        _remove(machine.new_authority, AUTHORITY_KEY, AUTHORITY)
+
+
+def end_init(machine: Machine) -> None:
+    """Remove the directory that `keep_authority` leaves as the mark of an unfinished init."""
+    if is_init_begun(machine):
+        shutil.rmtree(machine.new_authority)
+        sync(machine.new_authority.parent)
 
 
 async def _adopt(machine: Machine, store: Etcd, keys: Keys, authority: Authority) -> None:
@@ -134,7 +139,9 @@ async def _adopt(machine: Machine, store: Etcd, keys: Keys, authority: Authority
     await identities.adopt(authority)
 
     async def require(draft: Draft) -> None:
-        draft.put(keys.setting("security"), SecurityRecord(required=True))
+        # After an interrupted attempt, the record may list revoked certificates.
+        found = await draft.get(keys.setting("security"), SecurityRecord) or SecurityRecord()
+        draft.put(keys.setting("security"), dataclasses.replace(found, required=True))
 
     await Records(store, keys).commit(require)
     me = describe(machine.identity_dir)

@@ -7,7 +7,10 @@ from fakes.machine import FakeMachine
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepfs.admin.base.settings import ENCRYPTION
+from sheepfs.core.errors import TerminalError
+from sheepfs.core.records import SecurityRecord
 from sheepfs.core.security_records import EncryptionRecord
+from sheepfs.identity.files import AUTHORITY_KEY
 from sheephost.system import enrollment, host_plan
 from storaged.__main__ import build_parser as daemon_parser
 
@@ -26,15 +29,33 @@ User=etcd
 
 class EtcdWithUsers(FakeEtcd):
     async def administer(self, what, **fields):
-        pass
+        self.check_power()
 
 
 class NewHost(FakeMachine):
     has_encrypted_root = False
+    fails_if = None
+
+    def has_adopted(self):
+        return KEYS.authority in self.server.keys
+
+    def has_no_key(self):
+        return self.has_adopted() and not (self.new_authority / AUTHORITY_KEY).exists()
+
+    def has_no_mark(self):
+        return self.has_adopted() and not self.new_authority.exists()
+
+    def has_no_record(self):
+        return self.has_no_mark() and not any(key.startswith(KEYS.work) for key in self.server.keys)
+
+    def check_power(self):
+        if self.fails_if and self.fails_if():
+            raise TerminalError("no power")
 
     def open_etcd(self, endpoints, identity):
+        self.check_power()
         etcd = EtcdWithUsers(self.server)
-        etcd.identity = identity
+        etcd.identity, etcd.check_power = identity, self.check_power
         return etcd
 
     def is_encrypted(self, path):
@@ -93,6 +114,28 @@ def test_a_repeated_init_encrypts_if_the_interrupted_one_did(sheepctl, machine, 
     setting = trio.run(FakeEtcd(machine.server).get, KEYS.setting(ENCRYPTION.name))
     assert bool(setting and EncryptionRecord.decode(setting.value).required) == encrypts
     assert not enrollment.init_encrypts(machine)
+
+
+@pytest.mark.parametrize("fails_at", ["has_adopted", "has_no_key", "has_no_record"])
+def test_a_late_repetition_prints_the_token_and_keeps_the_settings(sheepctl, machine, fails_at):
+    machine.has_encrypted_root, machine.fails_if = True, getattr(machine, fails_at)
+    assert "no power" in sheepctl(INIT, "--encrypt").err
+    machine.fails_if = None
+    # With the mark, `leave` and `host reset` take a host without data for one that nobody needs.
+    assert enrollment.is_init_begun(machine) == (fails_at != "has_no_record")
+    security = SecurityRecord(required=True, etcd_users=True, revoked={"node-1": "host2"})
+    sheepctl.put(KEYS.setting("security"), security.encode())
+    if fails_at != "has_adopted":
+        sheepctl.put(KEYS.setting(ENCRYPTION.name), EncryptionRecord().encode())
+        host_plan.change_settings(machine, {"SHEEPFS_ETCD": "https://10.0.0.9:2379"})
+    settings = machine.settings_file.read_text()
+    assert "sheepctl join" not in sheepctl(INIT, "--dry-run").out
+    out = sheepctl.good(INIT, "--encrypt").out
+    assert "sheepctl join" in out
+    assert ("Confirm your copy" in out) == (fails_at == "has_adopted")
+    assert machine.settings_file.read_text() == settings
+    assert SecurityRecord.decode(machine.server.keys[KEYS.setting("security")].value) == security
+    assert "in a cluster already" in sheepctl.bad(2, INIT)
 
 
 @pytest.mark.parametrize("command", ["init", "join"])

@@ -34,4 +34,5 @@ def test_init_goes_on_after_any_file_of_its_certificates(machine, written):
 async def test_init_finishes_removing_the_authority_that_etcd_has(machine, fake_etcd):
     (machine.new_authority / AUTHORITY_KEY).unlink()
     await enrollment.keep_authority(machine, fake_etcd, "default")
+    enrollment.end_init(machine)
     assert not enrollment.is_init_begun(machine)
