@@ -6,6 +6,8 @@ from functools import partial
 
 import trio
 
+from sim.procedures.facts import facts_of
+from sim.procedures.faults import Fault, Point
 from sim.procedures.guest import Guest
 from sim.procedures.site import HostSite
 from sim.procedures.trial import Handover, Leftover, Scenario, Unrecorded
@@ -107,6 +109,10 @@ async def installed_by_pip(site: HostSite, guest: Guest) -> None:
         unit.rename(machine.local_units / unit.name)
 
 
+def is_killed_or_revoked(site: HostSite, point: Point) -> bool:
+    return point.fault is Fault.KILL or "a certificate is valid for host3" not in facts_of(site)
+
+
 _NO_CLUSTER = Unrecorded("The host reaches no cluster that could keep a record.")
 _BEFORE_THE_CLUSTER = Unrecorded(
     "The record begins when etcd has the authority. Until then, a directory marks the work.",
@@ -150,6 +156,7 @@ SCENARIOS = {
         unrecorded=Unrecorded(
             "Without its certificate, the host could never end the record. So that goes first.",
             step="certificate is revoked",
+            holds=is_killed_or_revoked,
         ),
         findings=_TWO_MEMBERS,
     ),

@@ -36,6 +36,7 @@ from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Erasure, Plan
 from sheephost.plan.proof import Proof
 from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import record_on, recorded_on_failure
 from sheephost.system import departure, host_etcd
 from sheephost.system.enrollment import give_up_certificate, is_init_begun
 from sheephost.system.host_plan import has_node
@@ -184,8 +185,9 @@ async def _steps(
 async def _revoke(machine: Machine, session: Session, me: Host, record: AsyncExitStack) -> None:
     """End this host's records of unfinished work first: afterwards it cannot reach etcd."""
     await forget_nodes(session, me.nodes, machine.name())
-    await record.aclose()
-    await give_up_certificate(session)
+    async with recorded_on_failure(session, record_on(machine.name(), "leave")):
+        await record.aclose()
+        await give_up_certificate(session)
 
 
 def _erasable(machine: Machine, view: ClusterView, me: Host, removed: Collection[int]) -> list[int]:

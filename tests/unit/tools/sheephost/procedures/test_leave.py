@@ -17,11 +17,13 @@ from sheepfs.admin.nodes.decommission import objections
 from sheepfs.admin.nodes.host_states import Host
 from sheepfs.admin.nodes.nodes import all_wishes
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import NodeWish
 from sheepfs.core.wire import Op
 from sheepfs.identity.files import KEY
 from sheepfs.metadata.etcd import DeniedError
 from sheepfs.metadata.etcd_identity import EtcdMember as Member
+from sheepfs.metadata.work_records import WorkRecord
 from sheephost.system import departure
 
 GIB = 1 << 30
@@ -173,6 +175,16 @@ def test_data_goes_first_and_the_certificate_last(sheepctl, machine):
     assert machine.done == ALL
     assert f"still in {machine.first_place}" in out
     assert "sheepctl host reset" in out
+
+
+def test_a_failed_revocation_leaves_the_record_of_unfinished_work(sheepctl, machine):
+    def refuse():
+        raise TerminalError("no daemon answers")
+
+    machine.session_over = lambda *parts: replace(Cluster.over(*parts), on_revocation=refuse)
+    assert sheepctl("leave").code == 1
+    record = WorkRecord.decode(machine.server.keys[f"{KEYS.work}leave/host4"].value)
+    assert (record.command_line, record.failure) == ("sheepctl leave", "no daemon answers")
 
 
 def test_programs_get_json(sheepctl, machine):
