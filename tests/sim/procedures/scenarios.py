@@ -241,7 +241,7 @@ SCENARIOS = {
         handover=Handover(
             "A second restore would replace a cluster that works. Only the search for later data"
             " is left, and health names its command (`adoption-due`).",
-            "etcd works on this host",
+            "`sheepctl metadata adopt` finishes it",
             ("metadata adopt",),
         ),
         unrecorded=_NO_CLUSTER,

@@ -202,8 +202,9 @@ def _local_refusals(machine: Machine) -> Iterator[str]:
         )
     elif member and member.serves([member.address]):
         yield (
-            "etcd works on this host: see `sheepctl cluster status`. To replace its metadata all"
-            f" the same, shut the VMs down, and run on each host: {_STOP}"
+            "etcd works on this host: see `sheepctl cluster status`. If a restore was interrupted"
+            " while it looked for newer data, `sheepctl metadata adopt` finishes it. To replace"
+            f" the metadata all the same, shut the VMs down, and run on each host: {_STOP}"
         )
     elif programs := departure.programs_with_disks(machine):
         yield f"shut this host's VMs down first: {programs}"
