@@ -119,8 +119,8 @@ _BEFORE_THE_CLUSTER = Unrecorded(
     holds=lambda site, _: site.host("host1").new_authority.exists(),
 )
 _NOT_A_MEMBER = Unrecorded(
-    "Until its last steps the host is not a part of the cluster, and it stops no service. Nothing"
-    " says that it is to become one: its administrator may as well give it up."
+    "The host can write no record until it has its certificate.",
+    within=("user sheepfs", "this host's certificate"),
 )
 _FEWER_MEMBERS = ("etcd-member-down", "etcd-two-members")
 

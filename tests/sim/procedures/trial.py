@@ -38,6 +38,7 @@ class Unrecorded(NamedTuple):
 
     Attributes:
         step: this holds only from a fault in a step with this text on.
+        within: this holds only until a run has begun another step than these.
         shown_by: health must have a finding with one of these codes instead.
         holds: says whether the reason applies to a site after a fault.
     """
@@ -46,6 +47,7 @@ class Unrecorded(NamedTuple):
     step: str = ""
     shown_by: tuple[str, ...] = ()
     holds: Callable[[HostSite, Point], bool] = lambda *_: True
+    within: tuple[str, ...] = ()
 
 
 class Handover(NamedTuple):
@@ -149,6 +151,7 @@ class _Chain:
         self._trial, self._scenario, self._site = trial, trial.scenario, site
         self._guest = Guest(site)
         self._faults: list[Point] = []
+        self._begun: set[str] = set()
 
     def complain(self, problem: str) -> None:
         *earlier, last = self._faults or ["no fault"]
@@ -156,7 +159,7 @@ class _Chain:
         self._site.history.say("PROBLEM", problem)
 
     async def start(self) -> None:
-        token = await self._scenario.start(self._site, self._guest)
+        token = self._token = await self._scenario.start(self._site, self._guest)
         self._typed = self._scenario.line.format(token=token, site=self._site.directory)
         self._before = self._checked = facts_of(self._site)
 
@@ -187,12 +190,14 @@ class _Chain:
                 break
             self._faults.append(injector.hit)
             trial.tried.append(injector.hit)
+            self._begun |= {each.step for each in injector.points if each.where == "at once"}
             health = await self._check_remains()
             leftover = self._scenario.leftover
             if command.code == 0 and leftover and leftover.shown_by in _codes(health):
                 await self._site.must(self._scenario.host, leftover.line)
             if named := _named_command(health, self._scenario.host):
-                line = named
+                assert not self._token or self._token not in str(health), "health shows the token"
+                line = named.replace("join TOKEN", f"join {self._token}")
                 continue
             line, now = self._typed, await self._settled([self._before, trial.finished])
             if now == trial.finished != self._before and await self._gets_well(health):
@@ -213,6 +218,8 @@ class _Chain:
     def _is_excused(self, health: Health | None) -> bool:
         excuse = self._scenario.unrecorded
         if excuse is None or not any(excuse.step in each.step for each in self._faults):
+            return False
+        if excuse.within and not self._begun.issubset(excuse.within):
             return False
         if not excuse.holds(self._site, self._faults[-1]):
             return False

@@ -18,21 +18,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
 
 import trio
 
-from sheepfs.admin.base.session import Session
+from sheepfs.admin.base.session import Session, Where
 from sheepfs.core.errors import SheepError, TerminalError
+from sheepfs.metadata.work_records import WorkRecord
 from sheepfs.runtime.feedback import note
 from sheephost.machine.machine import Machine
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.proof import Proof
 from sheephost.plan.steps import Progress, Stage, Step
-from sheephost.plan.unfinished import Work, recorded
+from sheephost.plan.unfinished import Work, if_possible, recorded
 
 UNCHANGED = "nothing was changed"
 _IS_RECORDED = ContextVar("_IS_RECORDED", default=False)
@@ -136,6 +137,24 @@ async def recording(
             yield work
         finally:
             _IS_RECORDED.reset(token)
+
+
+@asynccontextmanager
+async def recording_if_possible(
+    machine: Machine, operator: Operator, where: Where, record: WorkRecord
+) -> AsyncIterator[None]:
+    """Like `recording`, for a command that must also work while etcd takes no record."""
+    async with AsyncExitStack() as stack:
+        work = None
+        if not operator.is_dry_run:
+            with if_possible():
+                work = Work(await stack.enter_async_context(machine.open_session(where)), record)
+        if work:
+            await stack.enter_async_context(work.running(is_optional=True))
+            stack.callback(_IS_RECORDED.reset, _IS_RECORDED.set(True))
+            with if_possible():
+                await work.take()
+        yield
 
 
 async def _do(step: Step) -> None:

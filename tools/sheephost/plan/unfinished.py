@@ -9,8 +9,8 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 
 import trio
@@ -28,7 +28,7 @@ LEASE_S = 10
 """How long a killed command still counts as running."""
 RENEW_S = 3.0
 LAST_WORD_S = 10.0
-"""How long a failed command tries to record why."""
+"""How long a command tries to write a record that it can do without."""
 INTERRUPTED = "it was interrupted"
 MOST_CHARACTERS = 500
 """Of a failure. It becomes part of a finding."""
@@ -106,11 +106,12 @@ class Work:
         await self._records.commit(decide)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, *, is_optional: bool = False) -> AsyncIterator[None]:
         """Show that the command runs once the block has called `take`, and `end` the work after it.
 
         The block must do blocking work in a thread, or the command counts as abandoned meanwhile.
         A block that fails with nothing left to finish may call `end` itself before it raises.
+        With `is_optional`, a record that cannot be ended is no error.
         """
         try:
             with plain_errors():
@@ -124,7 +125,8 @@ class Work:
                 if self._lease:  # Otherwise the record, if there is one, is another command's.
                     await self.end(_describe(error))
             raise
-        await patiently(self.end)
+        with if_possible() if is_optional else nullcontext():
+            await patiently(self.end)
 
     async def _keep_lease(self) -> None:
         while True:
@@ -146,6 +148,13 @@ class Work:
         await self._records.commit(decide)
         if self._lease == lost:
             self._lease = lease
+
+
+@contextmanager
+def if_possible() -> Iterator[None]:
+    """Give the block up if etcd refuses it or takes long."""
+    with trio.move_on_after(LAST_WORD_S), suppress(SheepError):
+        yield
 
 
 def _describe(error: BaseException) -> str:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity import files
@@ -26,7 +25,7 @@ from sheephost.drives.drive_sealing import Encryption, read_encryption, seal_aft
 from sheephost.drives.host_disks import all_places, has_drives
 from sheephost.drives.new_drive import before_mount, lacks_copies, plan_drive, prove_unneeded
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import approve, execute
+from sheephost.plan.guard import approve, execute, recording_if_possible
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
@@ -87,7 +86,7 @@ async def join(machine: Machine, operator: Operator, token: Token, options: Opti
         (approved,) = await approve(operator, planner)
         drive = plan.disk or machine.first_place
         node = node_on(machine, drive, cluster.id) if plan.keeps_data else None
-        proof = prove_unneeded(approved, partial(_open_as_member, machine, plan), _KEEP_THE_DRIVE)
+        proof = prove_unneeded(approved, partial(machine.open_session, plan), _KEEP_THE_DRIVE)
         first = [*proof, *before_mount(machine, drive, approved, encryption)]
         plan = replace(plan, before_mount=first, before_daemon=approved.steps)
         get_identity: Callable[[], None] | None = None
@@ -96,14 +95,39 @@ async def join(machine: Machine, operator: Operator, token: Token, options: Opti
         elif not has_identity(machine):
             get_identity = partial(host_plan.share_identity, machine)
     others = [host for host in hosts if host != address]
-    all_steps = [*first_steps, *host_plan.steps(machine, plan, address, get_identity, others)]
-    await execute(operator, replace(approved, steps=all_steps))
-    if plan.keeps_data:
-        for line in host_plan.where_data_goes(machine, plan.disk).split("\n"):
-            operator.tell(line)
-    if operator.is_dry_run:
-        return Joined()
-    return await _finish(machine, operator, token, plan, cluster, node)
+    async with AsyncExitStack() as stack:
+
+        async def begin_record() -> None:
+            """The record and all later steps need the host's own certificate, not the token's."""
+            if get_identity:
+                get_identity()
+            machine.use_identity(machine.identity_dir)
+            record = record_on(machine.name(), "join", _arguments(options))
+            await stack.enter_async_context(recording_if_possible(machine, operator, token, record))
+
+        if not (get_identity or operator.is_dry_run):
+            await begin_record()
+        steps = host_plan.steps(machine, plan, address, get_identity and begin_record, others)
+        await execute(operator, replace(approved, steps=[*first_steps, *steps]))
+        if plan.keeps_data:
+            for line in host_plan.where_data_goes(machine, plan.disk).split("\n"):
+                operator.tell(line)
+        if operator.is_dry_run:
+            return Joined()
+        return await _finish(machine, operator, token, plan, cluster, node)
+
+
+def _arguments(options: Options) -> list[object]:
+    """Return the arguments that repeat this join, but not its token, which is a secret."""
+    values = {
+        "--drive": options.disk and options.disk.absolute(),
+        "--mount": options.mount.absolute(),
+        "--replaces": options.replaced,
+        "--rack": options.rack,
+        "--network": options.network,
+    }
+    words = [word for flag, value in values.items() if value for word in (flag, value)]
+    return ["TOKEN", *words, "--witness"] if options.is_witness else ["TOKEN", *words]
 
 
 def _place_in_etcd(
@@ -177,7 +201,6 @@ async def _finish(
     cluster: KnownCluster,
     node: int | None,
 ) -> Joined:
-    machine.use_identity(machine.identity_dir)
     # A restore may have failed here, and succeeded elsewhere.
     restore_source.note_finished(machine)
     resumes = cluster.is_restoring and describe(machine.identity_dir).role is Role.NODE
@@ -297,14 +320,8 @@ async def _plan_storage(
     return use
 
 
-def _open_as_member(machine: Machine, plan: HostPlan) -> AbstractAsyncContextManager[Session]:
-    """Connect with this host's new certificate, which allows more than the token."""
-    machine.use_identity(machine.identity_dir)
-    return machine.open_session(plan)
-
-
 async def _revoke_former(machine: Machine, plan: HostPlan) -> None:
-    async with _open_as_member(machine, plan) as session:
+    async with machine.open_session(plan) as session:
         await enrollment.revoke_host(machine, session, host_name(machine))
 
 

@@ -157,7 +157,7 @@ def steps(
     machine: Machine,
     plan: HostPlan,
     address: str | None,
-    get_identity: Callable[[], None] | None,
+    get_identity: Callable[[], object] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
     """Yield the steps that carry out a plan.
@@ -175,7 +175,7 @@ def member_steps(
     machine: Machine,
     plan: HostPlan,
     address: str | None,
-    get_identity: Callable[[], None] | None,
+    get_identity: Callable[[], object] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
     """Yield the first part of `steps`, after which this host reaches etcd."""

@@ -1,22 +1,26 @@
 """The record of a procedure outlives its command, and health tells of it."""
 
 import socket
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 import trio
 
+from fakes.machine import FakeOperator
 from fakes.snapshot_taker import KEYS
 from sheepfs.admin.base.session import Session
 from sheepfs.admin.health.health import get_health
-from sheepfs.core.errors import TerminalError
+from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.store import StoreFullError
 from sheepfs.metadata.work_records import WorkRecord
 from sheephost.machine.machine import Machine
 from sheephost.plan import unfinished
-from sheephost.plan.unfinished import forget, recorded
+from sheephost.plan.guard import recording_if_possible
+from sheephost.plan.unfinished import forget, record_on, recorded
 from sheephost.system.restart_turn import Turn
 
 HOST = socket.gethostname()
@@ -96,6 +100,30 @@ async def test_the_leased_turn_of_an_older_release_is_a_finding_only_after_a_fai
     put = Put(KEYS.restart_turn, record, await session.store.grant(3600))
     await session.store.commit(Transaction((), [put]))
     assert len(await told(session)) == bool(failure)
+
+
+@pytest.mark.parametrize("is_begun", [False, True])
+@pytest.mark.parametrize("error", [StoreFullError("full"), UsageError("denied"), None])
+async def test_a_command_for_emergencies_does_without_its_record(
+    session, autojump_clock, error, is_begun
+):
+    async def refuse(*_):
+        if error:
+            raise error
+        await trio.sleep_forever()
+
+    class Host(Machine):
+        def open_session(self, where):
+            return nullcontext(session)
+
+    if not is_begun:
+        session.store.commit = refuse
+    host, record = Host(Path("/nonexistent")), record_on(HOST, "join")
+    with trio.fail_after(2 * unfinished.LAST_WORD_S):
+        async with recording_if_possible(host, FakeOperator(), None, record):
+            session.store.commit = refuse
+    await trio.sleep(2 * unfinished.LEASE_S)
+    assert len(await told(session)) == is_begun
 
 
 def test_an_operator_dismisses_work_that_cannot_be_finished(sheepctl):
