@@ -122,7 +122,6 @@ _NOT_A_MEMBER = Unrecorded(
     "The host can write no record until it has its certificate.",
     within=("user sheepfs", "this host's certificate"),
 )
-_FEWER_MEMBERS = ("etcd-member-down", "etcd-two-members")
 
 SCENARIOS = {
     "init": Scenario(
@@ -222,10 +221,6 @@ SCENARIOS = {
     "metadata-rejoin": Scenario(
         "etcd_members.rejoin", host3_has_lost_its_member, "host3", "metadata rejoin",
         gains=("host3: etcd.service is active",),
-        unrecorded=Unrecorded(
-            "It is brief, and health reports the member that it replaces until it has ended.",
-            shown_by=_FEWER_MEMBERS,
-        ),
     ),
     "metadata-recover": Scenario(
         "etcd_members.recover", etcd_has_lost_its_majority, "host1",

@@ -4,6 +4,7 @@ Always holds:
 - Neither command deletes a member's data, or touches a member that works.
 - The nodes remember etcd's latest change. If one shows that the data to be kept lacks it, the
   command needs --accept-loss.
+- `rejoin` writes its record only after the approval: a write changes the revision that is judged.
 - Each plan is made from what the host and etcd show, so an interrupted command can be run again.
 """
 
@@ -27,10 +28,11 @@ from sheepfs.recovery import hold
 from sheepfs.runtime.feedback import note
 from sheephost.machine.locks import exclusively
 from sheephost.machine.machine import Machine
-from sheephost.plan.guard import UNCHANGED, guarded
+from sheephost.plan.guard import UNCHANGED, approve, execute, guarded, recording_if_possible
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import record_on
 from sheephost.restore import etcd_alone, etcd_database, other_side
 from sheephost.restore.etcd_states import Members, look_at_members
 from sheephost.restore.etcd_witnesses import Witnesses, ask_witnesses
@@ -74,7 +76,11 @@ async def rejoin(machine: Machine, operator: Operator, where: Where) -> Rejoined
         return Rejoined(plan, has_member=False)
     etcd = _own_member(machine)
     with exclusively(machine.setup_lock):
-        plan = await guarded(operator, partial(_plan_rejoin, machine, where, etcd))
+        kept: list[Where] = []
+        (plan,) = await approve(operator, partial(_plan_rejoin, machine, where, etcd, kept))
+        record = record_on(machine.name(), "metadata rejoin")
+        async with recording_if_possible(machine, operator, kept[-1], record):
+            await execute(operator, plan)
     return Rejoined(plan, has_member=True)
 
 
@@ -138,11 +144,13 @@ def _refuse(reason: str, members: Members) -> None:
         raise error
 
 
-async def _plan_rejoin(machine: Machine, where: Where, etcd: HostEtcd) -> Plan:
+async def _plan_rejoin(machine: Machine, where: Where, etcd: HostEtcd, kept: list[Where]) -> Plan:
+    """Return the plan, and append to `kept` the address of the members whose data stays."""
     members, voters = await _look(machine, where, etcd)
     sources = members.sources
     down = [host for host in members.others if host in voters and host not in sources]
     if members.works_here:
+        kept.append(_here(where, etcd))
         only_notes = Plan(notes=members.describe())
         plan = await other_side.with_drives(machine, only_notes, _here(where, etcd))
         if plan.steps:
@@ -156,6 +164,7 @@ async def _plan_rejoin(machine: Machine, where: Where, etcd: HostEtcd) -> Plan:
     check_room(machine)
     notes, warnings, witnesses = members.describe(), [], Witnesses()
     others = Address(endpoints(sources, etcd.ports.clients), where.cluster)
+    kept.append(others)
     # This also refuses an etcd that does not have the cluster.
     async with machine.open_session(others) as session:
         if host_etcd.has_data(machine):

@@ -29,7 +29,7 @@ from sheephost.plan.guard import approve, execute, recording_if_possible
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
-from sheephost.plan.unfinished import Work, record_on
+from sheephost.plan.unfinished import Work, if_possible, record_on
 from sheephost.restore import restore_source, restored_host
 from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.metadata_copies import copy_to_drives
@@ -208,9 +208,10 @@ async def _finish(
         await restored_host.update_addresses(machine, plan)
     await take_key(machine, token, machine.identity_dir)
     async with machine.open_session(plan) as session:
-        # Joining again is how an operator cancels an interrupted `leave`.
-        if await (leaving := Work(session, record_on(machine.name(), "leave"))).holder():
-            await leaving.end()
+        # Joining again is how an operator cancels other interrupted work on this host's membership.
+        with if_possible():
+            for command in "leave", "metadata rejoin":
+                await Work(session, record_on(machine.name(), command)).end()
     await seal_after_setup(machine, plan)
     if plan.is_restoring:
         restored_host.start_services(machine)

@@ -210,7 +210,8 @@ async def test_the_first_of_two_lost_members_makes_way_for_the_second(host):
     host.etcd_states = {"h1": State.STOPPED, "h2": State.STOPPED}
     await put(host.server.client(), KEYS.config, ClusterConfig(CLUSTER).encode())
     where = Address(host_etcd.endpoints(["h1", "h2", "h3", "h4", "h5"]), "test")
-    remove, start, _ = (await etcd_members._plan_rejoin(host, where, make_member(host))).steps
+    plan = await etcd_members._plan_rejoin(host, where, make_member(host), [])
+    remove, start, _ = plan.steps
     remove.do()
     with pytest.raises(TerminalError, match="while the one on h2 is down"):
         start.do()
