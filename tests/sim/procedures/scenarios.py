@@ -162,10 +162,6 @@ SCENARIOS = {
     "host-remove": Scenario(
         "host_remove.host_remove", host3_is_dead, "host1", "host remove host3",
         loses=("host3: the node on sdb", "etcd has host3", "valid for host3"),
-        unrecorded=Unrecorded(
-            "It is brief, and health reports the dead host until the last step has removed it.",
-            shown_by=("etcd-member-down",),
-        ),
         findings=_TWO_MEMBERS,
     ),
     "host-reset": Scenario(

@@ -29,4 +29,5 @@ async def forget_nodes(session: Session, nodes: Collection[int], host: str = "")
     places = await session.catalog.places.all()
     headers = {place.encryption for place in places if place.id in nodes}
     converted = [old.id for old in places if header_uuid(old).hex in headers]
-    await forget(session, host=host, subjects=[node_subject(n) for n in (*nodes, *converted)])
+    subjects = [node_subject(node) for node in (*nodes, *converted)]
+    await forget(session, host=host, subjects=[*subjects, host] if host else subjects)

@@ -30,10 +30,11 @@ from sheepfs.runtime.feedback import note
 from sheephost.drives.node_work import forget_nodes
 from sheephost.machine.machine import Machine
 from sheephost.plan.cluster_view import ClusterView
-from sheephost.plan.guard import guarded
+from sheephost.plan.guard import approve, execute, recording_if_possible
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
+from sheephost.plan.unfinished import forget, record_on
 from sheephost.system.enrollment import certificates_of, revoke_host
 from sheephost.system.host_etcd import HostEtcd, Ports, hosts_in
 from sheephost.system.invitations import make_token
@@ -75,12 +76,24 @@ async def host_remove(machine: Machine, operator: Operator, where: Where, name: 
     where = await with_current_members(machine, where)
     async with machine.open_client(where) as client:
         session = client.session
-        remains = await _find(machine, session, name)
-        host, member = remains.host, remains.member
-        await guarded(operator, partial(_plan, machine, client, where, name, operator.accepts_loss))
-        if operator.is_dry_run:
+        try:
+            remains = await _find(machine, session, name)
+        except NodeNotFoundError:
+            # An earlier run may have been interrupted after its last step.
+            is_ending = name and not operator.is_dry_run
+            if not (is_ending and await forget(session, host=name, subjects=[name])):
+                raise
+            operator.tell(f"{name} is removed.")
             return Removed()
-        await forget_nodes(session, host.nodes, host.name)
+        host, member = remains.host, remains.member
+        planner = partial(_plan, machine, client, where, name, operator.accepts_loss)
+        (plan,) = await approve(operator, planner)
+        record = record_on(machine.name(), "host remove", [host.name], subject=host.name)
+        async with recording_if_possible(machine, operator, where, record):
+            await execute(operator, plan)
+            if operator.is_dry_run:
+                return Removed()
+            await forget_nodes(session, host.nodes, host.name)
         can_invite = machine.identity and await session.store.get(session.keys.authority)
     operator.tell(f"{host.name} is removed. Its VMs can start on other hosts.")
     if not (can_invite and (host.nodes or member)):
@@ -189,8 +202,8 @@ def _steps(
         note(f"remove {member.name} from etcd yourself, with `etcdctl member remove`")
         return
     etcd = HostEtcd(machine, "", machine.identity.directory, Ports(first.port))
-    forget = partial(etcd.remove_dead, remains.survivors, member.hosts)
-    yield Step("remove its member of etcd", forget)
+    drop = partial(etcd.remove_dead, remains.survivors, member.hosts)
+    yield Step("remove its member of etcd", drop)
 
 
 async def _unlock(client: Client, host: str) -> None:

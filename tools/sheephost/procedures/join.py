@@ -29,7 +29,7 @@ from sheephost.plan.guard import approve, execute, recording_if_possible
 from sheephost.plan.operator import Operator
 from sheephost.plan.plan import Plan
 from sheephost.plan.steps import Step
-from sheephost.plan.unfinished import Work, if_possible, record_on
+from sheephost.plan.unfinished import Work, forget, if_possible, record_on
 from sheephost.restore import restore_source, restored_host
 from sheephost.restore.etcd_witnesses import ask_witnesses
 from sheephost.restore.metadata_copies import copy_to_drives
@@ -212,6 +212,7 @@ async def _finish(
         with if_possible():
             for command in "leave", "metadata rejoin":
                 await Work(session, record_on(machine.name(), command)).end()
+            await forget(session, subjects=[machine.name()])
     await seal_after_setup(machine, plan)
     if plan.is_restoring:
         restored_host.start_services(machine)
