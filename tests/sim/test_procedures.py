@@ -7,8 +7,9 @@ import pytest
 
 import sheephost
 from e2e.soak import in_soak, slow
+from sheepfs.metadata.secret_records import SealRecord
 from sim.procedures.discovery import all_procedures
-from sim.procedures.faults import Fault
+from sim.procedures.faults import Fault, Injector, Point
 from sim.procedures.scenarios import SCENARIOS
 from sim.procedures.trial import Trial
 
@@ -58,6 +59,31 @@ def try_faults(name, is_wanted):
 @pytest.mark.parametrize("name", ["init-encrypted", "drive-replace", "leave"])
 def test_a_command_that_is_killed_before_each_step_finishes_its_work(name):
     try_faults(name, lambda point: (point.fault, point.where) == (Fault.KILL, "before the step"))
+
+
+@in_soak
+def test_the_timers_finish_what_a_killed_rotation_has_left():
+    scenario = SCENARIOS["identity-rotate"]
+    point = Point(Fault.KILL, "drop the secrets' history", "before the step")
+    findings = {"drive-key-unsealed", "restore-needs-earlier-key"}
+
+    async def story(site, guest):
+        async def left():
+            seal = SealRecord.decode(site.etcd.keys[site.keys.seal].value)
+            codes = {finding.code for finding in (await guest.health()).findings}
+            return seal.key_id, seal.has_history, codes & findings
+
+        await site.must("host1", "metadata backup")
+        await site.type("host1", scenario.line, Injector(point.__eq__))
+        key, *unfinished = await left()
+        assert unfinished == [True, findings]
+        for line in "host upkeep", "metadata backup":
+            await site.must("host1", line)
+        assert await left() == (key, False, set())
+
+    trial = Trial(scenario)
+    trial.run_story(story)
+    assert not trial.problems
 
 
 @in_soak

@@ -250,7 +250,8 @@ SCENARIOS = {
         "rotate.rotate", one_encrypted_host, "host1", "identity rotate --begin",
         gains=("the authority's rotation is at",),
         unrecorded=Unrecorded(
-            "Once the rotation has begun, health follows it until each host's upkeep has ended it.",
+            "A record could outlast the rotation, and its command would then begin a second one."
+            " The timers do the steps that are left, and health reports the rotation meanwhile.",
             shown_by=("authority-rotating",),
         ),
     ),

@@ -114,6 +114,10 @@ class Trial:
     def run_without_faults(self) -> None:
         self._on_new_site(_Chain.without_faults)
 
+    def run_story(self, story: Callable[[HostSite, Guest], Awaitable[None]]) -> None:
+        """Run a test's own commands and assertions on the starting state."""
+        self._on_new_site(lambda chain: chain.tell(story))
+
     def run_chain(self, points: Collection[Point], most: int = sys.maxsize) -> None:
         """Bring these faults on one site, as far as its runs pass them, and so many at most."""
         self._on_new_site(lambda chain: chain.with_faults(points, most))
@@ -162,6 +166,9 @@ class _Chain:
         token = self._token = await self._scenario.start(self._site, self._guest)
         self._typed = self._scenario.line.format(token=token, site=self._site.directory)
         self._before = self._checked = facts_of(self._site)
+
+    async def tell(self, story: Callable[[HostSite, Guest], Awaitable[None]]) -> None:
+        await story(self._site, self._guest)
 
     async def without_faults(self) -> None:
         trial, scenario, injector = self._trial, self._scenario, self._injector()
