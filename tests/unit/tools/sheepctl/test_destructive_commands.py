@@ -497,8 +497,9 @@ class TestOnOneHost:
         monkeypatch.setattr(nodes, "_wait_empty", AsyncMock(side_effect=KeyboardInterrupt))
         site.type("node remove 4 --drain")
         site.set_map(groups=((1, 2, 3),), hosts=(1, 2, 3))
-        assert "there is no node 4" in site.type("node remove 4 --drain").err
+        assert site.type("node remove 4 --drain").code == 0
         assert site.unfinished() == []
+        assert "there is no node 4" in site.type("node remove 4 --drain").err
 
     def test_the_removal_of_a_host_ends_its_unfinished_work(self, site, monkeypatch):
         site.enter("degraded")
