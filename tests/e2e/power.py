@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted, QuickCluster
-from e2e.volatile_device import VolatileDevice
+from e2e.volatile_device import Receipts, VolatileDevice
 from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
 
@@ -40,12 +40,18 @@ class LosableDisk:
     Args:
         kind: "ext4" or "xfs".
         options: for mkfs.
+        is_watched: keep `receipts`.
+
+    Attributes:
+        receipts: what the device has made durable; None unless it `is_watched`.
     """
 
     def __init__(
-        self, image: Path, path: Path, kind: str, size: str = "1G", options: Sequence[str] = ()
-    ) -> None:
+        self, image: Path, path: Path, kind: str, size: str = "1G", options: Sequence[str] = (),
+        *, is_watched: bool = False,
+    ) -> None:  # fmt: skip
         self.path = path
+        self.receipts = Receipts(image.with_suffix(".receipts")) if is_watched else None
         self._image = image
         self._options = ("-o", "nouuid") if kind == "xfs" else ()
         _run("truncate", "-s", size, image)
@@ -59,7 +65,7 @@ class LosableDisk:
         On a loop device of its own each time: another mount namespace that was made meanwhile
         may keep the one without power, and `mount -o loop` would give just that again.
         """
-        self._device = VolatileDevice(self._image)
+        self._device = VolatileDevice(self._image, self.receipts.path if self.receipts else None)
         loop = self._device.path
         try:
             _run("mount", *self._options, loop, self.path)
@@ -92,14 +98,15 @@ class LosableDisk:
 
 
 class Powered:
-    """A mounted cluster whose nodes have disks of their own."""
+    """A mounted cluster whose nodes have disks of their own. The arguments are `LosableDisk`'s."""
 
-    def __init__(self, directory: Path, kind: str) -> None:
+    def __init__(self, directory: Path, kind: str, *, is_watched: bool = False) -> None:
         cluster = QuickCluster(directory / "data")
         cluster.directory.mkdir(parents=True)
         self.disks = {}
         for number in cluster.nodes:
-            disk = LosableDisk(directory / f"{number}.img", directory / f"disk{number}", kind)
+            image, path = directory / f"{number}.img", directory / f"disk{number}"
+            disk = LosableDisk(image, path, kind, is_watched=is_watched)
             (disk.path / "data").mkdir()
             cluster.node_directory(number).symlink_to(disk.path / "data")
             self.disks[number] = disk

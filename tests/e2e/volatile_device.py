@@ -14,21 +14,32 @@ import stat
 import struct
 import subprocess
 import sys
+import threading
+import time
+import zlib
+from array import array
 
 _GETATTR, _OPEN, _READ, _WRITE, _STATFS, _RELEASE, _FSYNC, _INIT = 3, 14, 15, 16, 17, 18, 20, 26
 _UNANSWERED = (2, 36, 42)
 """FORGET, INTERRUPT, BATCH_FORGET."""
 _DIRECT_IO, _BIG_WRITES, _MAX_PAGES = 1, 1 << 5, 1 << 22
 _MAX_WRITE = 1 << 20
+_BLOCK = 4096
+_WATCHED_FLUSH_S = 0.002
+"""How long a watched device takes for a flush, so that a reply that is too early comes first."""
 _REQUEST = struct.Struct("<IIQ24x")
 _REPLY = struct.Struct("<IiQ")
 _RANGE = struct.Struct("<8xQI20x")
 
 
 class VolatileDevice:
-    """An image, powered on. `path` is its loop device, which the caller detaches."""
+    """An image, powered on. `path` is its loop device, which the caller detaches.
 
-    def __init__(self, image):
+    Args:
+        receipts: a file in which the device lists what it makes durable; see `Receipts`.
+    """
+
+    def __init__(self, image, receipts=None):
         served = image.with_suffix(".cached")
         served.touch()
         with open("/dev/fuse", "r+b", buffering=0) as fuse:
@@ -37,6 +48,8 @@ class VolatileDevice:
             subprocess.run(mount, stdin=fuse, check=True)
             # Out of reach of Ctrl-C: cleaning up needs disks that still work.
             server = [sys.executable, "-IS", __file__, image]
+            if receipts:
+                server.append(receipts)
             self._server = subprocess.Popen(server, stdin=fuse, start_new_session=True)
         try:
             served.stat()  # Linux 6.1 gives a loop device the size that it has cached.
@@ -60,11 +73,41 @@ class VolatileDevice:
         self._server.wait()
 
 
+class Receipts:
+    """The blocks of 4 KiB that a device has made durable, known by their checksums.
+
+    The device lists a block after it has copied it to the image, and before it answers the flush.
+    So a test learns what a power cut would leave at any moment, without having to cut the power.
+    """
+
+    def __init__(self, path):
+        self.path = path
+        path.touch()
+        self._read_bytes = 0
+        self._checksums = set()
+        self._updating = threading.Lock()
+
+    def update(self):
+        """Learn what has become durable up to now. Several threads may call it."""
+        new = array("I")
+        with self._updating, self.path.open("rb") as file:
+            file.seek(self._read_bytes)
+            listed = file.read()
+            new.frombytes(listed[: len(listed) - len(listed) % new.itemsize])
+            self._read_bytes += len(new) * new.itemsize
+            self._checksums.update(new)
+
+    def has(self, block):
+        """Return whether a block with this content was durable at the last `update`."""
+        return zlib.crc32(block) in self._checksums
+
+
 class _Cache:
     """A private mapping of the image, and the ranges in which the two differ."""
 
-    def __init__(self, image):
+    def __init__(self, image, receipts=None):
         self._fd = os.open(image, os.O_RDWR)
+        self._receipts_fd = os.open(receipts, os.O_WRONLY | os.O_APPEND) if receipts else None
         self._map = mmap.mmap(self._fd, 0, mmap.MAP_PRIVATE)
         self._map.madvise(mmap.MADV_RANDOM)
         self._bytes = memoryview(self._map)
@@ -81,11 +124,10 @@ class _Cache:
     def answer(self, opcode, body):
         """Return the reply's body; None for a request that a disk does not need."""
         if opcode == _FSYNC:
-            # In no particular order, as a disk may: power can fail halfway.
-            while self._dirty:
-                offset, size = self._dirty.pop()
-                assert os.pwrite(self._fd, self._bytes[offset : offset + size], offset) == size
-            self._map.madvise(mmap.MADV_DONTNEED)
+            if self._receipts_fd is None:
+                self._flush()
+            else:
+                self._flush_with_receipts()
             return b""
         if opcode not in (_READ, _WRITE):
             return self._fixed.get(opcode)
@@ -95,6 +137,20 @@ class _Cache:
         self._bytes[offset : offset + size] = body[_RANGE.size :]
         self._dirty.add((offset, size))
         return struct.pack("<I4x", size)
+
+    def _flush(self):
+        # In no particular order, as a disk may: power can fail halfway.
+        while self._dirty:
+            offset, size = self._dirty.pop()
+            assert os.pwrite(self._fd, self._bytes[offset : offset + size], offset) == size
+        self._map.madvise(mmap.MADV_DONTNEED)
+
+    def _flush_with_receipts(self):
+        starts = [at for offset, size in self._dirty for at in range(offset, offset + size, _BLOCK)]
+        checksums = array("I", [zlib.crc32(self._bytes[at : at + _BLOCK]) for at in starts])
+        time.sleep(_WATCHED_FLUSH_S)
+        self._flush()
+        os.write(self._receipts_fd, checksums)
 
 
 def _serve(fuse, cache):
@@ -112,7 +168,7 @@ def _serve(fuse, cache):
 
 if __name__ == "__main__":
     try:
-        _serve(0, _Cache(sys.argv[1]))
+        _serve(0, _Cache(*sys.argv[1:]))
     except OSError as error:
         if error.errno not in (errno.ENODEV, errno.ENOENT, errno.ECONNABORTED):  # Unmounted.
             raise

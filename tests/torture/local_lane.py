@@ -51,5 +51,5 @@ def check_local_lane(
 def count_lane_flushes(directory: Path, recorder: Recorder) -> None:
     """Add to the trial's report how many flushes the commit lanes have answered."""
     for side in "mounts", "nodes":
-        count = (directory / f"lane.{side}").stat().st_size
+        count = sum(tally.stat().st_size for tally in directory.glob(f"lane.{side}*"))
         recorder.add(Counter({f"flushes in the {side}' C lanes": count}))

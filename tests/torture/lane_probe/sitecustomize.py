@@ -1,7 +1,10 @@
 """With this folder in PYTHONPATH, mounts and nodes count what their C lanes have carried.
 
-They append one byte for each request to a file. Its name is TORTURE_LANE_TALLY, a dot, and either
-the host, for a mount's local reads, or `mounts` or `nodes`, for the flushes of the commit lane.
+They append one byte for each request to a file. Its name is TORTURE_LANE_TALLY, a dot, and one of:
+
+- the host, for a mount's local reads;
+- `mounts`, for the flushes that mounts have answered, and `writes`, for their writes;
+- `nodes`, a dot and the process id, for the flushes that one node has answered.
 """
 
 import inspect
@@ -18,6 +21,7 @@ def probe_mount():
     from sheepfs.mount import commit_lane, read_lane
 
     reads, flushes = open_tally(os.uname().nodename), open_tally("mounts")
+    writes = open_tally("writes")
     read_local, settle = read_lane.ReadLane.read_local, commit_lane.CommitLane.settle
 
     def read_and_count(*arguments):
@@ -28,6 +32,7 @@ def probe_mount():
     def count_and_settle(lane):
         if sizes := [size for _, lease in lane._leased for size, _ in lease.done]:
             os.write(flushes, bytes(sizes.count(0)))
+            os.write(writes, bytes(len(sizes) - sizes.count(0)))
         return settle(lane)
 
     if inspect.isbuiltin(read_lane._serve):
@@ -38,7 +43,7 @@ def probe_mount():
 def probe_node():
     from storaged.replica import commit_lane, read_lane
 
-    flushes, settle = open_tally("nodes"), commit_lane.CommitLane.settle
+    flushes, settle = open_tally(f"nodes.{os.getpid()}"), commit_lane.CommitLane.settle
 
     def count_and_settle(lane, lease):
         if lane.shared.flushed:
