@@ -8,7 +8,7 @@ enum { FLAG_BEHIND = 1, FLAG_FLUSH = 1, FLAG_ROOM = 1, FLAG_EARLY = 4 };
 enum { LARGEST_PAYLOAD = (128 << 10) + MAX_WRITES * sizeof(Header) };
 enum { MOST_FLUSHES = 256, MOST_HELD_ACKS = 16, REQUEST_COST = 8 << 10 };
 /* The items of a `Flush`. */
-enum { FLUSH_END, FLUSH_FD, FLUSH_REQUEST, FLUSH_FLAGS, FLUSH_BEGAN_NS, FLUSH_CLIENT };
+enum { FLUSH_END, FLUSH_FD, FLUSH_REQUEST, FLUSH_FLAGS, FLUSH_BEGAN_NS, FLUSH_CLIENT, FLUSH_VDI };
 
 typedef struct {
     int fd, is_leased;
@@ -205,8 +205,8 @@ static int add_flush(Commits *commits, const Stream *stream, const Header *heade
         end = log->head + 1;
         log->is_due = 1;
     }
-    return append_new(commits->flushes, Py_BuildValue("liIilO", end, stream->fd, header->request,
-                                                      header->flags, began_ns, stream->owner));
+    return append_new(commits->flushes, Py_BuildValue("liIilOI", end, stream->fd, header->request,
+                                                      header->flags, began_ns, stream->owner, header->vdi));
 }
 
 static int take_commit(Commits *commits, Stream *stream, const Header *header, const char *frame) {

@@ -56,8 +56,8 @@ _KEY_SIZE, _OVERHEAD, _PIECE, _VERSION_BYTES = 25, 64, 4068, 12
 _SLOT = struct.Struct("<QQQ")
 _EMPTY_PAGE = bytes(BLOCK_SIZE)
 
-Flush = tuple[int, int, int, int, int, Any]
-"""What `durable` has to reach; descriptor, request number, flags, time of arrival, and client."""
+Flush = tuple[int, int, int, int, int, Any, int]
+"""What `durable` has to reach; descriptor, request number, flags, time of arrival, client, disk."""
 
 
 class Log(ctypes.Structure):
@@ -423,13 +423,13 @@ class Commits:
         log, end = lease.log, lease.log.rows_end
         if lease.open.puts:
             end, log.is_due = log.head + 1, True
-        flush = end, stream.fd, header.request, header.flags, began_ns, stream.owner
+        flush = end, stream.fd, header.request, header.flags, began_ns, stream.owner, header.vdi
         self._shared.flushes.append(flush)
 
     def _answer_flushes(self, log: Log) -> None:
         flushes = self._shared.flushes
         while flushes:
-            end, fd, request, flags, began_ns, client = flushes[0]
+            end, fd, request, flags, began_ns, client, _ = flushes[0]
             if end > log.durable:
                 return
             # The client may have gone, and another one may have got its descriptor.

@@ -10,7 +10,7 @@ Source: docs/internals/commit-lane.md.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from time import monotonic_ns
 from typing import Any
@@ -27,7 +27,7 @@ from sheepfs.net.link import Link
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.sending import Sender
 from sheepfs.runtime.poller import Poller
-from sheepfs.runtime.scheduler import REQUEST_COST, SMALL_COST
+from sheepfs.runtime.scheduler import LATE_FLUSH_NS, REQUEST_COST, SMALL_COST, Party
 from sheepfs.runtime.tasks import until_tick
 from sheepfs.volume.write_back import CONTENDED_AHEAD_COST, MOST_AHEAD
 
@@ -122,10 +122,7 @@ class CommitLane:
         return lease
 
     def _may_flush(self, handle: Handle) -> bool:
-        if handle.fh in self._resting or handle.fh in self._requests.stalled.late:
-            return False
-        lanes = handle.node.lanes
-        return not lanes.writes.scheduler.needs_pause(lanes.party)
+        return handle.fh not in self._resting and handle.fh not in self._requests.stalled.late
 
     def _lease_disk(self, handle: Handle) -> mount_commits.DiskLease | None:
         if not handle.may_change or handle.fh in self._requests.unreported:
@@ -153,6 +150,15 @@ class CommitLane:
             self.shared.flights[commit] = None
             self.give_up(commit)
         return replies
+
+    def late_flushes(self) -> Iterator[tuple[int, Party]]:
+        """See `Scheduler.late_flushes`."""
+        late_ns = monotonic_ns() - LATE_FLUSH_NS
+        for commit in self.shared.flights:
+            if commit.began_ns > late_ns:
+                return
+            if handle := self._files.get(commit.fh):
+                yield commit.began_ns, handle.node.lanes.party
 
     # -- commits that end in Python -------------------------------------------------------------
 

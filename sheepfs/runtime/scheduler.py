@@ -11,13 +11,14 @@ Always holds:
 - The requests of one lane start in the order of their arrival.
 - The disk that has used least never gives way. So a disk that runs alone keeps its wide window.
 - Work that hangs delays its own lane by at most `STUCK_S`, and other lanes by `FRESH_S`.
+- A pause lasts at most `LONGEST_PAUSE_S`, whatever becomes of its flush.
 - A waiting request starts in a step of its own, never inside the call that ends another.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -54,6 +55,10 @@ The flush first waits for all that they have in flight, so this must cover a ful
 """
 RUN_AFTER_PAUSE = 0.5
 """Of a pause's length: how long they then run, however many flushes come."""
+LATE_FLUSH_NS = 2_000_000
+"""Busy disks pause for a flush in the commit lane only once it has taken this long."""
+LOOK_EVERY_S = 0.001
+"""The commit lane ends a flush without telling anybody, so paused disks look for that so often."""
 STUCK_S = 1.0
 """A lane that makes no progress for this long forgets its turns: they may wait for a dead node."""
 ACTIVE_S = 1.0
@@ -163,7 +168,7 @@ class Turn:
         if lane.in_flight >= NARROW_WINDOW or lane.in_flight >= lane.limit:
             lane.party.note_full_window(lane.scheduler.now())
         if lane.party.gives_way and lane.in_flight > SMALL_COST:
-            lane.scheduler.fresh[self] = lane.scheduler.shared_at = lane.scheduler.now()
+            lane.scheduler.fresh[self] = lane.scheduler.now()
 
     def end(self, part: int | None = None) -> None:
         """Give back all of its room, or the cost of the `part` of a batch that is done."""
@@ -252,12 +257,12 @@ class Lane:
     def unhindered_cost(self) -> int:
         """Return the cost up to which a node's commit lane may carry out a frame without a turn.
 
-        0: the party has yet to be ranked, its frame might wait, or its flush would pause others.
+        0: the party has yet to be ranked, or its frame might wait.
         """
         scheduler, party = self.scheduler, self.party
         if self.waiting or self.in_flight or scheduler.now() < self.rests_until:
             return 0
-        if party not in scheduler.active or scheduler.needs_pause(party):
+        if party not in scheduler.active:
             return 0
         return SMALL_COST if party.gives_way else WIDE_WINDOW
 
@@ -341,14 +346,18 @@ class Scheduler:
         self.rank_at = self._ranked_at = self.now()
         self.fresh: dict[Turn, float] = {}
         """The turns in the shared window, and when each began; the oldest first."""
-        self.shared_at = -inf
-        """When a turn last entered the shared window."""
         self.is_full = False
         """A lane waits for the shared window, so new requests may not take what becomes free."""
+        self.late_flushes: Callable[[], Iterable[tuple[int, Party]]] = tuple
+        """The commit lane sets it. It returns that lane's flushes that are older than
+        `LATE_FLUSH_NS`, the oldest first: when each began, and its disk."""
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
         self._paused_until = self._may_pause_at = -inf
         self._paused_from, self._served_at = -inf, self.now()
+        self._late_flush_ns = -1
+        """When the last of the `late_flushes` began that has got a pause. Each gets only one."""
+        self._is_paused_for_lane = False
         self._quiet_use = 0.0
         """A disk that has used less is quiet, and one that has used more pauses for its flushes."""
         self._alarms: set[float] = set()
@@ -393,8 +402,13 @@ class Scheduler:
         is_busy_disk = lane.party.used >= self._quiet_use and not lane.party.is_background
         # A window that shrinks keeps its queue short without a pause.
         can_shrink = 0 < lane.least_limit < NARROW_WINDOW
-        if is_busy_disk and not can_shrink and self._paused_from <= now < self._paused_until:
-            return self._paused_until
+        if is_busy_disk and not can_shrink:
+            self._end_pause_for_lane(now)
+            self._pause_for_lane(now)
+            if self._is_paused_for_lane:
+                return min(now + LOOK_EVERY_S, self._paused_until)
+            if self._paused_from <= now < self._paused_until:
+                return self._paused_until
         self.fresh = {
             turn: began for turn, began in self.fresh.items() if turn.cost and now < began + FRESH_S
         }
@@ -405,24 +419,18 @@ class Scheduler:
             return now
         return next(iter(self.fresh.values())) + FRESH_S
 
-    def needs_pause(self, party: Party) -> bool:
-        """Return whether `pause_for_flush` may make a disk's flush faster."""
-        is_quiet = self.is_contended and party.used < self._quiet_use
-        return is_quiet and self.now() < self.shared_at + ACTIVE_S
-
     def pause_for_flush(self, party: Party, done: Callable[[_T], None]) -> Callable[[_T], None]:
         """Close the shared window to busy disks while a quieter one flushes.
 
         If they have not yet run for long enough since their last pause, it closes when they have.
         Returns the function to call in place of `done` when the flush has ended.
         """
-        if party.used >= self._quiet_use or (now := self.now()) < self._paused_until:
+        now = self.now()
+        self._end_pause_for_lane(now)
+        if party.used >= self._quiet_use or not self._may_pause(now):
             return done
-        if self._backlogged and self._served_at <= self._paused_from:
-            return done  # The event loop is late, and has started nothing since the last pause.
-        began = self._paused_from = max(now, self._may_pause_at)
-        self._paused_until = began + LONGEST_PAUSE_S
-        self._may_pause_at = began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
+        began = max(now, self._may_pause_at)
+        self._begin_pause(began)
 
         def ended(result: _T) -> None:
             if self._paused_from == began:
@@ -434,6 +442,38 @@ class Scheduler:
             done(result)
 
         return ended
+
+    def _may_pause(self, now: float) -> bool:
+        # If the event loop is late, it may have started nothing since the last pause.
+        is_starving = self._backlogged and self._served_at <= self._paused_from
+        return now >= self._paused_until and not is_starving
+
+    def _begin_pause(self, began: float) -> None:
+        self._paused_from, self._paused_until = began, began + LONGEST_PAUSE_S
+        self._may_pause_at = began + LONGEST_PAUSE_S * (1 + RUN_AFTER_PAUSE)
+
+    def _pause_for_lane(self, now: float) -> None:
+        """Begin a pause if a quiet disk's flush in the commit lane is late.
+
+        This is asked only when a busy disk wants room, so a flush pays nothing for it.
+        """
+        if now < self._may_pause_at or not self._may_pause(now):
+            return
+        for began_ns, party in self.late_flushes():
+            if began_ns > self._late_flush_ns and party.used < self._quiet_use:
+                self._late_flush_ns, self._is_paused_for_lane = began_ns, True
+                self._begin_pause(now)
+                return
+
+    def _end_pause_for_lane(self, now: float) -> None:
+        """End such a pause if its time is up, or if its flush has left the lane in any way."""
+        if not self._is_paused_for_lane:
+            return
+        is_pending = any(began_ns == self._late_flush_ns for began_ns, _ in self.late_flushes())
+        if not is_pending or now >= self._paused_until:
+            paused_s = min(now - self._paused_from, LONGEST_PAUSE_S)
+            self._is_paused_for_lane, self._paused_until = False, -inf
+            self._may_pause_at = now + paused_s * RUN_AFTER_PAUSE
 
     def add_backlogged(self, lane: Lane) -> None:
         """Look after a lane in which a request has begun to wait."""
@@ -452,6 +492,7 @@ class Scheduler:
     def _start_waiting(self, alarm: float) -> None:
         self._alarms.discard(alarm)
         now, next_at = self.now(), inf
+        self._end_pause_for_lane(now)
         if now >= self._paused_until:
             self._served_at = now
         released, self._released = self._released, []

@@ -9,10 +9,14 @@ Source: docs/internals/commit-lane.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from time import perf_counter_ns
+
 from sheepfs.core.errors import SheepError
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Header, Op
 from sheepfs.kernels.node_commits import NodeLease, Shared, StoreLease
+from sheepfs.runtime.scheduler import LATE_FLUSH_NS, Party
 from storaged.net.client import Client
 from storaged.replica.replica import Replica
 from storaged.store.fast_path import Lender
@@ -36,6 +40,7 @@ class CommitLane:
         self.lease: StoreLease | None = None
         self.shared = Shared(self, lender.bell, replica.store.fast.has_room, [], [], [])
         lender.share_flushes(self.shared.flushes, self._answer_flushes)
+        replica.pacer.scheduler.late_flushes = self._late_flushes
 
     def lease_node(self) -> NodeLease | None:
         """See `node_commits.Side`."""
@@ -78,10 +83,19 @@ class CommitLane:
         if self._lender.go_on():
             self._replica.durability.append_soon()
 
+    def _late_flushes(self) -> Iterator[tuple[int, Party]]:
+        """See `Scheduler.late_flushes`."""
+        late_ns = perf_counter_ns() - LATE_FLUSH_NS
+        for _, _, _, _, began_ns, client, vdi in self.shared.flushes:
+            if began_ns > late_ns:
+                return
+            if not client.connection.closed:
+                yield began_ns, client.queues.change_queue(vdi).party
+
     def _answer_flushes(self, durable: int, error: SheepError | None) -> None:
         flushes = self.shared.flushes
         while flushes and (error or flushes[0][0] <= durable):
-            _, _, request, flags, began_ns, client = flushes.pop(0)
+            _, _, request, flags, began_ns, client, _ = flushes.pop(0)
             header = _FLUSH._replace(request=request, flags=flags)
             if error:
                 self._replica.requests.fail(client, header, error)

@@ -33,6 +33,7 @@ from sim.machine import HOST, ProcessDisk
 from sim.network import DEVICE, SimHost
 from sim.world import SimNode, World
 from storaged.replica import batched_reads
+from storaged.replica import commit_lane as node_commit_side
 from storaged.replica import read_lane as node_side
 from storaged.replica.commit_lane import CommitLane
 from storaged.store import opening, store
@@ -216,6 +217,7 @@ def _clocks(world: World) -> _Patches:
         (reading, {"monotonic_ns": now_ns}),
         (node_lane, {"monotonic_ns": now_ns}),
         (node_commits, {"perf_counter_ns": now_ns}),
+        (node_commit_side, {"perf_counter_ns": now_ns}),
     ]
 
 

@@ -1,14 +1,16 @@
 """Stories about a quiet disk beside a busy one. With `-s`, they print what they measure."""
 
+from itertools import product
 from statistics import median
 
 import pytest
 import trio
 
 from e2e.soak import in_soak, slow
-from sheepfs.runtime.scheduler import Lane
+from sheepfs.runtime.scheduler import Lane, Scheduler
 from sim.drive_queue import DEPTH
 from sim.kernel import SimMount
+from sim.machine import HOST
 from sim.neighbour import LOADS, MIB, SLOW_DRIVE, Neighbour, full_disk, set_drives
 from sim.promises import PROMISES, QUIET
 from sim.scenario import Size, run
@@ -22,7 +24,7 @@ BUSY_S = 5.0
 PAUSE_S = 0.02
 LINK_BYTES_PER_S = 6e6
 STOP_S = START_S = 5.0
-IN_GATE = {("random", "same"), ("stream", "other")}
+IN_GATE = {("random", "same", False), ("stream", "other", True)}
 
 
 class Pair:
@@ -57,7 +59,9 @@ class Pair:
         assert self.world.map().epoch == epoch, "a busy node was taken for a sick one"
 
 
-def tell(story, load, mount="same"):
+def tell(story, load, mount="same", has_lanes=False):
+    """Return what the lanes and stores have counted."""
+
     def prepare(world):
         world.knobs.clear()
         world.scrub_every_s, world.out_after_s = 0.0, 600.0
@@ -84,21 +88,21 @@ def tell(story, load, mount="same"):
             for each in mounts.values():
                 await each.unmount()
 
-    outcome = run(0, Size(nodes=3), main, prepare)
+    outcome = run(0, Size(nodes=3, has_lanes=has_lanes), main, prepare)
     if outcome.problem:
         pytest.fail("\n".join([*outcome.history[-20:], outcome.problem]), pytrace=False)
+    return outcome.stores
 
 
 @slow
 @pytest.mark.parametrize(
-    ("load", "mount"),
+    ("load", "mount", "has_lanes"),
     [
-        pytest.param(load, mount, marks=() if (load, mount) in IN_GATE else pytest.mark.soak)
-        for load in LOADS
-        for mount in ("same", "other")
+        pytest.param(*case, marks=() if case in IN_GATE else pytest.mark.soak)
+        for case in product(LOADS, ("same", "other"), (False, True))
     ],
 )
-def test_disks_share_slow_drives(load, mount):
+def test_disks_share_slow_drives(load, mount, has_lanes):
     size_bytes, depth, _ = LOADS[load]
     write_s = SLOW_DRIVE.time_s(size_bytes)
     # On plain files, a commit's write and its flush each wait for the neighbour's queue.
@@ -109,7 +113,29 @@ def test_disks_share_slow_drives(load, mount):
         # Half of the drive, which gets small writes twice.
         await pair.check_sharing(plain_s, size_bytes / write_s / 4)
 
-    tell(story, load, mount)
+    tell(story, load, mount, has_lanes)
+
+
+@in_soak
+def test_commits_stay_in_the_lanes_and_a_stream_pauses_for_them(monkeypatch):
+    paused_in, begin_pause = set(), Scheduler._begin_pause
+
+    def note_pause(scheduler, began):
+        if scheduler._is_paused_for_lane:
+            paused_in.add(HOST.get().name)
+        begin_pause(scheduler, began)
+
+    async def story(pair):
+        set_drives(pair.world, SLOW_DRIVE)
+        async with trio.open_nursery() as nursery:
+            pair.neighbour.work(nursery, BUSY_S)
+            waits.extend(await pair.commits(BUSY_S))
+
+    monkeypatch.setattr(Scheduler, "_begin_pause", note_pause)
+    waits = []
+    counted = tell(story, "stream", has_lanes=True)
+    assert counted["mount lane commits"] > len(waits) / 2
+    assert paused_in == {"same", "n1", "n3"}, "the second node has no commit lane"
 
 
 @slow
@@ -174,7 +200,7 @@ def test_a_busy_node_restarts_within_seconds(fault):
 def test_planted_bug_without_the_write_throttle_is_found(monkeypatch):
     monkeypatch.setattr(Journal, "write_delay_s", lambda *_: 0.0)
     with pytest.raises(pytest.fail.Exception, match="the quiet disk waited too long"):
-        test_disks_share_slow_drives("random", "same")
+        test_disks_share_slow_drives("random", "same", has_lanes=False)
 
 
 @in_soak

@@ -203,6 +203,32 @@ async def test_a_slow_commit_needs_no_second_flush(rig):
     assert (rig.answered, rig.given_up, rig.node.traffic.flush.count) == ([1, unique], [], 1)
 
 
+async def test_a_busy_disk_pauses_while_a_commit_is_late_however_that_ends(new_rig, monkeypatch):
+    def is_paused_at(age_ns):
+        monkeypatch.setattr(commit_lane, "monotonic_ns", lambda: commit.began_ns + age_ns)
+        return not busy.admit(scheduler.SMALL_COST)
+
+    def refuse_the_flush(rig):
+        rig.nodes[0].accept(1)
+        rig.nodes[0].refuse()
+
+    endings = "a lost link", "a fenced file", "silence"
+    for end in CommitRig.accept_all, refuse_the_flush, *map(DURING_A_COMMIT.get, endings):
+        with new_rig("C") as rig:
+            busy = scheduler.Lane(rig.node.lanes.writes.scheduler, scheduler.Party())
+            busy.scheduler.late_flushes = rig.lane.late_flushes
+            busy.charge(scheduler.WIDE_WINDOW)
+            rig.write(0, BLOCK)
+            scheduler.Turn(busy, scheduler.SMALL_COST + 1)
+            rig.flush()
+            (commit,) = rig.lane.shared.flights
+            assert not is_paused_at(scheduler.LATE_FLUSH_NS - 1)
+            assert is_paused_at(scheduler.LATE_FLUSH_NS)
+            end(rig)
+            rig.run()
+            assert not is_paused_at(scheduler.LATE_FLUSH_NS)
+
+
 async def test_overlapping_synchronous_writes_are_left_to_python_for_a_while(rig):
     first = rig.write(0, BLOCK, os.O_DSYNC)
     second = rig.write(0, BLOCK, os.O_DSYNC)

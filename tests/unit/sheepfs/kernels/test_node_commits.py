@@ -7,6 +7,7 @@ import select
 import shutil
 import time
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -17,7 +18,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, index_of, layer_of
 from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, FLAG_EARLY, MAX_WRITES, Op
 from sheepfs.kernels import node_commits
 from sheepfs.kernels.node_commits import Commits
-from sheepfs.runtime.scheduler import WIDE_WINDOW, Lane, Turn
+from sheepfs.runtime.scheduler import LATE_FLUSH_NS, SMALL_COST, WIDE_WINDOW, Lane, Turn
 from sim.planted_packs import edit
 from storaged.replica.commit_lane import CommitLane
 from storaged.store.segments.journal import Journal
@@ -250,13 +251,25 @@ def a_slow_drive(rig):
 
 
 def a_busy_neighbour(rig):
-    """Only Python can pause it for a flush. That is needless while it asks for little at a time."""
+    """A quiet disk's flush stays in the lane, and pauses it from when it is late until it ends."""
     neighbour = rig.client.queues.change_queue(VDI + 1)
     neighbour.charge(WIDE_WINDOW)
     assert neighbour.party.gives_way
-    assert rig.commit(rig.write())
-    Turn(neighbour, 1 << 20)
-    assert not rig.commit(rig.write())
+    Turn(neighbour, SMALL_COST + 1)
+
+    def is_paused_at(age_ns):
+        with patch("storaged.replica.commit_lane.perf_counter_ns", lambda: began_ns + age_ns):
+            return not neighbour.admit(SMALL_COST)
+
+    in_python = partial(rig.end_appends, in_lane=False)
+    for end in rig.end_appends, in_python, rig.reconnect:
+        rig.send(*rig.frame(rig.write()))
+        rig.round()
+        ((*_, began_ns, _, _),) = rig.journal._lane_flushes
+        assert not is_paused_at(LATE_FLUSH_NS - 1)
+        assert is_paused_at(LATE_FLUSH_NS)
+        end()
+        assert not is_paused_at(LATE_FLUSH_NS)
 
 
 def a_disk_that_gives_way(rig):
@@ -290,7 +303,7 @@ BUGS = [
     (a_local_mount, Lender, "lend", "self._view.is_showing", "False"),
     (a_slow_drive, Journal, "_room_for_run", "int(requests / 2)", "99"),
     (a_slow_drive, Lane, "unhindered_cost", "self.waiting or", ""),
-    (a_busy_neighbour, Lane, "unhindered_cost", "scheduler.needs_pause(party)", "False"),
+    (a_busy_neighbour, Commits, "_flush", "header.vdi", "header.vdi + 1"),
     (a_disk_that_gives_way, Commits, "take", "cost > most_cost", "False"),
     (a_large_write_on_its_way, Journal, "lend", "self._held or", ""),
 ]

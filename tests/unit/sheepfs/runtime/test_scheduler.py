@@ -2,11 +2,14 @@
 
 from collections import defaultdict
 from functools import partial
+from itertools import count
+from math import inf
 from random import Random
 from statistics import median
 
 import pytest
 import trio
+import trio.testing
 
 from sheepfs.core.traffic import KINDS, Traffic
 from sheepfs.runtime import poller
@@ -15,6 +18,7 @@ from sheepfs.runtime.scheduler import (
     FRESH_S,
     LONGEST_CLAIM_S,
     LONGEST_PAUSE_S,
+    LOOK_EVERY_S,
     NARROW_WINDOW,
     STUCK_S,
     WIDE_WINDOW,
@@ -33,6 +37,8 @@ class Host:
     def __init__(self, nursery):
         self.nursery, self.scheduler = nursery, Scheduler(nursery)
         self.free_at, self.served = defaultdict(float), defaultdict(int)
+        self.late, self._began_ns = {}, count()
+        self.scheduler.late_flushes = self.late.items
 
     def lane(self):
         return Lane(self.scheduler, Party())
@@ -46,6 +52,11 @@ class Host:
         turn.end()
         self.served[lane] += cost
         return trio.current_time() - began
+
+    def late_flush(self, party):
+        """Return what takes it from the commit lane, which tells the scheduler nothing."""
+        self.late[began_ns := next(self._began_ns)] = party
+        return lambda _: self.late.pop(began_ns)
 
     def busy(self, cost, rate=RATE):
         async def work():
@@ -171,19 +182,64 @@ async def test_a_flush_right_after_a_pause_gets_its_own_a_little_later(host, aut
     assert trio.current_time() == pytest.approx(0.015 + LONGEST_PAUSE_S)
 
 
-@pytest.mark.parametrize("flush_s", [0.004, 0.03])
-async def test_flushes_without_end_leave_a_busy_disk_a_third(host, autojump_clock, flush_s):
-    busy = host.busy(NARROW_WINDOW // 2)
+@pytest.mark.parametrize(("flush_s", "pause_s"), [(0.0045, 0.0045), (inf, LONGEST_PAUSE_S)])
+async def test_a_late_flush_in_the_commit_lane_gets_one_pause(
+    host, autojump_clock, flush_s, pause_s
+):
+    busy, quiet = host.lane(), host.lane()
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
 
-    async def commit_forever(lane):
+    async def flush(done):
+        await trio.sleep(flush_s)
+        done(0)
+
+    async def wait_s():
+        began = trio.current_time()
+        (await busy.turn(NARROW_WINDOW // 2)).end()
+        return trio.current_time() - began
+
+    host.late_flush(busy.party)
+    assert await wait_s() == 0, "a busy disk's flush pauses nobody"
+    for _ in range(2):  # A flush that hangs must not take the next one's pause.
+        host.nursery.start_soon(flush, host.late_flush(quiet.party))
+        assert await wait_s() == pytest.approx(pause_s, abs=LOOK_EVERY_S)
+        await trio.sleep(LONGEST_PAUSE_S)
+        assert await wait_s() == 0
+
+
+async def test_a_late_event_loop_starts_work_between_two_pauses(host, autojump_clock):
+    busy, quiet, started = host.lane(), host.lane(), []
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
+    for _ in range(2):
+        host.late_flush(quiet.party)
+    busy.submit(MIB, started.append)
+    await trio.testing.wait_all_tasks_blocked()
+    assert not started
+    autojump_clock.jump(2 * LONGEST_PAUSE_S)
+    await trio.testing.wait_all_tasks_blocked()
+    assert started
+
+
+@pytest.mark.parametrize("in_lane", [0, 2, 3])
+@pytest.mark.parametrize("flush_s", [0.004, 0.03])
+async def test_flushes_without_end_leave_a_busy_disk_a_third(
+    host, autojump_clock, flush_s, in_lane
+):
+    busy = host.busy(NARROW_WINDOW // 2)
+    in_python = partial(host.scheduler.pause_for_flush, done=lambda _: None)
+
+    async def commit_forever(lane, flush):
         while True:
             lane.submit(1, Turn.end)
-            done = host.scheduler.pause_for_flush(lane.party, lambda _: None)
+            done = flush(lane.party)
             await trio.sleep(flush_s)
             done(0)
 
-    for _ in range(3):
-        host.nursery.start_soon(commit_forever, host.lane())
+    for number in range(3):
+        flush = host.late_flush if number < in_lane else in_python
+        host.nursery.start_soon(commit_forever, host.lane(), flush)
         await trio.sleep(0.0017)
     await trio.sleep(0.1)
     before = host.served[busy]
