@@ -324,6 +324,7 @@ class Attachment:
                 ) from error
             self.lost.set()
             return None
+        self.catalog.vdis.remember(self.vdi, name)  # A growing file is saved with every flush.
         draft.unchanged(keys.vdi(name), revision)
         lock = await draft.read(keys.lock(self.vdi))
         if record.generation != self.generation or (lock and not self._owns(lock)):

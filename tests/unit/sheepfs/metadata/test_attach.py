@@ -108,6 +108,13 @@ def keep(record: VdiRecord) -> VdiRecord:
     return record
 
 
+async def test_a_save_reads_only_the_record_and_the_lock(world: World) -> None:
+    held = await world.one.attach()
+    before = world.one.etcd.calls
+    await held.save(keep)
+    assert world.one.etcd.calls == before + 3
+
+
 def grow(record: VdiRecord) -> VdiRecord:
     return dataclasses.replace(record, size=record.size + 1)
 
