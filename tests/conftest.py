@@ -150,5 +150,5 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def free_buffers():
     """Take back the buffers for large requests that the stores of earlier tests still hold."""
-    if len(buffers._free) < buffers.COUNT * 3 // 4:
+    if any(len(kind.free) < kind.count * 3 // 4 for kind in (buffers._Loan, buffers._ObjectLoan)):
         gc.collect()

@@ -16,8 +16,11 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs import kernels
 from sheepfs.core.errors import ProtocolError
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header, Unsealed, decode
+from sheepfs.kernels import block_writes
 from sheepfs.kernels.socket_queues import Deferred
 from sheepfs.runtime import buffers
 
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
 Frame: TypeAlias = tuple[Header, memoryview]
 Handler: TypeAlias = Callable[[Header, memoryview], None]
+_digests_of = kernels.pick(block_writes.digests_of)
 
 
 class Outgoing:
@@ -98,3 +102,10 @@ class Incoming:
             self.outcome = frame
         self._on_end()
         return ()
+
+
+def hash_blocks(payload: memoryview) -> None:
+    """Note the checksums of the blocks that a payload ends with, to spare the event loop that."""
+    # The base of a copy, or the bitmaps of a patch, come before the blocks.
+    blocks = payload[len(payload) % BLOCK_SIZE :]
+    buffers.note_checksums(blocks, _digests_of(blocks))

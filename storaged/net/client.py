@@ -16,10 +16,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
-from sheepfs import kernels
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, SheepError, Status
-from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import (
     FLAG_BEHIND,
@@ -32,11 +30,11 @@ from sheepfs.core.wire import (
     Op,
     decode_writes,
 )
-from sheepfs.kernels import block_writes
 from sheepfs.kernels.node_commits import MOST_HELD_ACKS
 from sheepfs.net.connection import Connection
+from sheepfs.net.large_frames import hash_blocks
 from sheepfs.net.transport import Transport
-from sheepfs.runtime import buffers, poller
+from sheepfs.runtime import poller
 from sheepfs.runtime.scheduler import Lane, Turn
 
 if TYPE_CHECKING:
@@ -46,7 +44,6 @@ _READ, _WRITE, _FLUSH = int(Op.READ), int(Op.WRITE), int(Op.FLUSH)
 _WRITES, _ACKS = int(Op.WRITES), int(Op.ACKS)
 _KINDS = {_READ: "read", _WRITE: "write", _FLUSH: "flush"}
 _FAILURES = frozenset({Status.CORRUPT, Status.NO_SPACE, Status.IO_ERROR})
-_digests_of = kernels.pick(block_writes.digests_of)
 
 Handler = Callable[["Client", Header, Buffer], None]
 Sift = Callable[["Client", int, memoryview], Iterable[tuple[Header, memoryview]]]
@@ -265,8 +262,7 @@ class Client:
 def _hash_blocks(header: Header, payload: memoryview) -> None:
     """Spare the store the checksums of a large write. The thread that has received it calls it."""
     if header.op == _WRITE:
-        blocks = payload[len(payload) % BLOCK_SIZE :]  # A copy's payload begins with its base.
-        buffers.note_checksums(blocks, _digests_of(blocks))
+        hash_blocks(payload)
 
 
 def check_number(client: Client, header: Header) -> None:

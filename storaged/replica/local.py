@@ -84,6 +84,16 @@ class Peers:
             timeout_s=timeout_s, **fields,
         )  # fmt: skip
 
+    async def pull(
+        self, link: Link, oid: int, digests: bytes, **fields: int
+    ) -> tuple[Header, Buffer]:
+        """Ask for the blocks of an object that have other checksums. Raises as `Link.call`."""
+        pool, pg = self._gate.place_of(oid)
+        return await link.pull(
+            digests, oid=oid, pool=pool, pg=pg, epoch=self._gate.map.epoch, timeout_s=TIMEOUT_S,
+            **fields,
+        )  # fmt: skip
+
 
 @dataclass(slots=True)
 class Counters:

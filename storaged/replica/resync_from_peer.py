@@ -268,8 +268,8 @@ class Transfer:
             ObjectNotFoundError: the peer does not have the object; see `remove_here`.
             SheepError: as `Link.call`.
         """
-        header, body = await self._peers.ask(
-            self.link, Op.PULL, self.oid, self._builder.digests, flags=flags, **part
+        header, body = await self._peers.pull(
+            self.link, self.oid, self._builder.digests, flags=flags, **part
         )
         self._builder.add(body)
         return header, len(body)

@@ -20,6 +20,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import bits_of
 from sheepfs.core.wire import Buffer
 from sheepfs.kernels.block_reads import are_good
+from sheepfs.runtime import buffers
 
 FORMAT = 2
 """The oldest format of a data directory."""
@@ -66,7 +67,8 @@ def block_sum(block: Buffer) -> int:
 
 def block_sums(view: memoryview) -> list[int]:
     """Return the table entries of the whole blocks in `view`."""
-    sums = block_digests(view)
+    noted = buffers.checksums_of(view)
+    sums = array("Q", noted).tolist() if noted else block_digests(view)
     if _ZERO_DIGEST not in sums and 0 not in sums:
         return sums
     return [

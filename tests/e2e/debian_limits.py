@@ -10,7 +10,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.kernels import block_reads
 from sheepfs.mount import protocol
 from sheepfs.mount.unanswered import SLOTS_AT, Unanswered
-from storaged.store import huge_pages
+from sheepfs.runtime import buffers
 from storaged.store.direct_writer import DirectWriter
 
 DRIVES = 100
@@ -29,11 +29,11 @@ def memory_bytes(field):
 
 def an_objects_buffer_lies_wholly_in_huge_pages():
     before = memory_bytes("AnonHugePages")
-    buffer = huge_pages.buffer(OBJECT_SIZE, headroom_bytes=mmap.PAGESIZE)
+    buffer = buffers.take(mmap.PAGESIZE + OBJECT_SIZE)
     for offset in range(0, len(buffer), mmap.PAGESIZE):
         buffer[offset] = 1
     taken = memory_bytes("AnonHugePages") - before
-    assert taken == OBJECT_SIZE, taken
+    assert taken == OBJECT_SIZE + (2 << 20), taken  # It shares the third with the next buffer.
 
 
 def a_mount_can_lock_its_buffer():

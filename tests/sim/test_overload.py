@@ -34,7 +34,7 @@ def test_a_cluster_restarts_though_greetings_are_slow(monkeypatch, greeting_s, c
     async def story(world, vm):
         with monkeypatch.context() as overload:
             delay(overload, Server, "_greet_client", greeting_s)
-            delay(overload, Link, "call", call_s)
+            delay(overload, Link, "_call", call_s)
             async with trio.open_nursery() as nursery:
                 for node in world.nodes:
                     nursery.start_soon(node.stop)

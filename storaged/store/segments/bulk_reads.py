@@ -24,7 +24,6 @@ from sheepfs.core.runs import ranges
 from sheepfs.kernels.block_reads import are_good
 from sheepfs.kernels.block_writes import digests_of
 from sheepfs.runtime import buffers
-from storaged.store import huge_pages
 from storaged.store.rows import HEADROOM, Extract, Table
 from storaged.store.segments import lookup
 from storaged.store.segments.files import Files, extents
@@ -136,7 +135,7 @@ def _read(files: Files, addresses: list[int], cached: bool) -> memoryview:
     runs, size = ranges(addresses), len(addresses) * BLOCK_SIZE
     is_real = files.disk.pread is os.pread
     if is_real and len(addresses) >= _LONG_RUN:
-        buffer = huge_pages.buffer(size, HEADROOM)
+        buffer = buffers.take_or_allocate(HEADROOM + size)
     else:
         buffer = memoryview(bytearray(HEADROOM + size))
     is_direct = not cached and len(addresses) >= _LONG_RUN * len(runs)

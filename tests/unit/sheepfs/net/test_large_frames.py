@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.wire import MAX_FRAME, Op, encode
+from sheepfs.core.wire import MAX_FRAME, MAX_PAYLOAD, Op, encode
 from sheepfs.identity.sealing import PayloadKey, Seal
 from sheepfs.kernels import socket_queues
 from sheepfs.net import socket_threads
@@ -44,7 +44,7 @@ async def connected(is_sealed=False):
     async with listener:
         near = Connection(await TCP.connect(f"127.0.0.1:{listener.socket.getsockname()[1]}"))
         far = Connection(TcpTransport((await listener.accept()).socket))
-    near.frame_limit = far.frame_limit = MAX_FRAME
+    near.frame_limit = far.frame_limit = MAX_FRAME + Seal.overhead
     if is_sealed:
         key = PayloadKey()
         near.seal = Seal(b"a" * 16, b"b" * 16, key, key.secret)
@@ -103,11 +103,12 @@ async def test_only_large_frames_pass_a_thread(is_sealed):
         far.prepare_large = lambda *_: threads.append(threading.current_thread().name)
         nursery.start_soon(far.receive, lambda _, data: handled.append(len(data)))
         near.send(Op.WRITE, 1, DATA[:MIB])
-        await until(lambda: handled and not near.queued_bytes)
+        near.send(Op.WRITE, 2, bytes(MAX_PAYLOAD))
+        await until(lambda: len(handled) == 2 and not near.queued_bytes)
         near._send_queue.close()  # It would now drop whatever it is given.
-        near.send(Op.WRITE, 2, DATA[: 256 << 10])
-        await until(lambda: len(handled) == 2)
-    assert threads == ["receiver"]
+        near.send(Op.WRITE, 3, DATA[: 256 << 10])
+        await until(lambda: len(handled) == 3)
+    assert threads == ["receiver"] * 2
 
 
 @with_poller

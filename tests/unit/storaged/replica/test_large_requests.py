@@ -1,5 +1,6 @@
 """Large writes and reads between a mount and a node that both have threads for them."""
 
+import ctypes
 import os
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
@@ -11,8 +12,10 @@ from fakes.drive import Drive
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.runtime import buffers, poller
+from storaged.store.format import EMPTY_TABLE, block_sums
+from storaged.store.rows import HEADROOM
 from storaged.store.segments import bulk_reads
 from unit.storaged.replica.cold_reads import put_in_place
 from unit.storaged.replica.test_batched_reads import OID
@@ -89,13 +92,44 @@ def test_only_deep_reads_are_direct_and_none_returns_damage(tmp_path, monkeypatc
     direct.reset_mock()
 
 
-def test_a_buffer_is_reused_only_when_its_last_view_is_gone():
-    taken = list(iter(lambda: buffers.take(SIZE), None))
-    assert 0 < len(taken) <= buffers.COUNT
+@pytest.mark.parametrize(
+    ("size", "count", "other_size"),
+    [(SIZE, buffers.COUNT, OBJECT_SIZE), (OBJECT_SIZE, buffers.OBJECT_COUNT, SIZE)],
+)
+def test_a_buffer_is_reused_only_when_its_last_view_is_gone(size, count, other_size):
+    taken = list(iter(lambda: buffers.take(size), None))
+    assert 0 < len(taken) <= count
     kept = buffers.keep(taken.pop()[:1])
-    assert buffers.take(SIZE) is None
+    assert buffers.take(size) is None
+    assert buffers.take(other_size)
     del kept
-    assert buffers.take(SIZE)
+    assert buffers.take(size)
+
+
+def test_memory_outside_the_pool_is_aligned_for_direct_reads(monkeypatch):
+    monkeypatch.setattr(buffers, "take", lambda size_bytes: None)
+    blocks = buffers.take_or_allocate(8 + SIZE)[8:]
+    assert len(blocks) == SIZE
+    assert ctypes.addressof(ctypes.c_char.from_buffer(blocks)) % BLOCK_SIZE == 0
+
+
+def test_a_pull_keeps_only_an_objects_buffer_whose_blocks_a_thread_has_hashed(tmp_path):
+    async def main():
+        async with written(tmp_path, PARTS) as (nodes, _):
+            await put_in_place(*nodes)
+            peers = nodes[0].replica.peers
+            link = peers.link(nodes[1].replica.gate.node)
+            _, piece = await peers.pull(link, OID, EMPTY_TABLE, span=SIZE)
+            _, whole = await peers.pull(link, OID, EMPTY_TABLE)
+            await peers.pull(link, OID, EMPTY_TABLE, span=3 * SIZE)  # It must get another buffer.
+            assert isinstance(piece, bytes)
+            assert piece[HEADROOM:] == PARTS[0]
+            blocks, data = whole[HEADROOM:], b"".join(PARTS)
+            assert bytes(blocks) == data
+            assert buffers.checksums_of(blocks)
+            assert block_sums(blocks) == block_sums(memoryview(data))
+
+    poller.run(main)
 
 
 def test_checksums_hold_only_for_the_blocks_that_they_were_noted_for():

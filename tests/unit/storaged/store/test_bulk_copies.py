@@ -11,7 +11,6 @@ from sheepfs.core.errors import CorruptError, NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.runs import bits_of
 from storaged.replica import comparison, patching
-from storaged.store import huge_pages
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE
 from storaged.store.patch import PatchBuilder
@@ -79,16 +78,6 @@ async def test_a_damaged_block_in_a_long_run_is_not_sent(source, tmp_path, bad):
         await comparison.difference(source.store, BASE, EMPTY_TABLE)
     assert caught.value.blocks == (bad,)
     assert source.store.get(BASE).damaged
-
-
-def test_a_buffer_is_reused_only_after_its_last_view():
-    rest = huge_pages.buffer(8)[4:]
-    rest[:] = b"mine"
-    for _ in range(10):
-        huge_pages.buffer(8)[:] = b"another."
-    assert bytes(rest) == b"mine"
-    del rest
-    assert huge_pages.buffer(8)[4:] == b"mine"
 
 
 async def pulled(source):
