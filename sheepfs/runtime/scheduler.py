@@ -494,6 +494,10 @@ class Scheduler:
         now, next_at = self.now(), inf
         self._end_pause_for_lane(now)
         if now >= self._paused_until:
+            if self._served_at <= self._paused_from:
+                # The first step after a pause must start work, even if the event loop is so late
+                # that the next pause is due.
+                self._may_pause_at = max(self._may_pause_at, now + LOOK_EVERY_S)
             self._served_at = now
         released, self._released = self._released, []
         for lane, cost in released:

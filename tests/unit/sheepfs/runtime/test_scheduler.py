@@ -222,6 +222,21 @@ async def test_a_late_event_loop_starts_work_between_two_pauses(host, autojump_c
     assert started
 
 
+async def test_a_late_flush_does_not_prolong_the_pause_of_another(host, autojump_clock):
+    busy, quiet, started = host.lane(), host.lane(), []
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
+    done = host.scheduler.pause_for_flush(quiet.party, lambda _: None)
+    busy.submit(MIB, started.append)
+    await trio.sleep(LONGEST_PAUSE_S / 2)
+    assert not started
+    done(0)
+    host.late_flush(quiet.party)
+    autojump_clock.jump(LONGEST_PAUSE_S)  # The event loop misses the busy disk's time to run.
+    await trio.testing.wait_all_tasks_blocked()
+    assert started
+
+
 @pytest.mark.parametrize("in_lane", [0, 2, 3])
 @pytest.mark.parametrize("flush_s", [0.004, 0.03])
 async def test_flushes_without_end_leave_a_busy_disk_a_third(
