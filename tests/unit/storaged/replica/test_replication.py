@@ -302,9 +302,13 @@ async def test_a_bad_block_is_read_from_a_peer_and_repaired(tmp_path: Path) -> N
         await holder.flush()
         first = holder.reader.source(OID, *router.map.place(OID)).node
         await cluster.nodes[first].probe.spoil(OID)
-        for _ in range(6):
-            assert await holder.read(OID) == b"a" * BLOCK
         counters = cluster.nodes[first].replica.counters
+        assert await holder.read(OID) == b"a" * BLOCK
+        await wait_until(lambda: counters.corrupt_blocks)
+        # Count now: a later read may begin before the repair, end after it, and be counted too.
+        assert counters.corrupt_blocks == 1
+        for _ in range(5):
+            assert await holder.read(OID) == b"a" * BLOCK
         await wait_until(lambda: counters.repaired_blocks == 1)
 
         def is_good() -> bool:
@@ -314,7 +318,7 @@ async def test_a_bad_block_is_read_from_a_peer_and_repaired(tmp_path: Path) -> N
             return False
 
         await wait_until(is_good)
-        assert counters.corrupt_blocks == 1
+        assert counters.repaired_blocks == 1
 
 
 async def test_when_all_members_were_killed_the_last_one_is_the_truth(tmp_path: Path) -> None:
