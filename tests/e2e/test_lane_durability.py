@@ -7,7 +7,6 @@ that is written has random content, so the number of drives that list it is its 
 import os
 import random
 import shutil
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -41,6 +40,8 @@ SMALL_BLOCKS = (1, 1, 2, 4)
 UNCACHED_BLOCKS = mount_commits.LARGEST // BLOCK_SIZE + 1
 COPIED_BYTES = 1 << 20
 """The size of a busy disk's writes."""
+BUSY_AFTER_WRITES = 8
+"""After so many of them, a disk has used far more than the databases, and gives way."""
 
 
 class Database:
@@ -130,35 +131,24 @@ def repeat_in_lanes(commit, tallies):
             commit()
 
 
-def commit_together(pool, databases):
-    def commit_a_few(database):
-        for _ in range(5):
-            database.write_and_flush()
+def commit_a_few(database):
+    for _ in range(5):
+        database.write_and_flush()
 
+
+def commit_together(pool, databases):
     list(pool.map(commit_a_few, databases))
 
 
-@contextmanager
-def busy_disk(site):
-    """Write to another disk during the block, as a VM does that copies a file."""
-    path, data = site.mounted.create("busy", "16M"), os.urandom(COPIED_BYTES)
-    has_begun, is_over = threading.Event(), threading.Event()
+def commit_beside_a_copy(pool, busy, database):
+    """Commit a few times during one large write to another disk.
 
-    def copy():
-        with path.open("r+b", buffering=0) as file:
-            while not is_over.is_set():
-                for offset in range(0, OBJECT_SIZE, len(data)):
-                    os.pwrite(file.fileno(), data, offset)
-                has_begun.set()
-
-    with ThreadPoolExecutor() as pool:
-        copying = pool.submit(copy)
-        try:
-            assert has_begun.wait(DEADLINE_S)
-            yield
-        finally:
-            is_over.set()
-            copying.result()
+    The commits set the copy's pace, because beside a copy at full speed the nodes leave nearly
+    all of them to Python.
+    """
+    copying = pool.submit(os.pwrite, busy.fileno(), os.urandom(COPIED_BYTES), 0)
+    commit_a_few(database)
+    assert copying.result() == COPIED_BYTES
 
 
 def commit_in_all_ways(directory, site, databases):
@@ -169,11 +159,10 @@ def commit_in_all_ways(directory, site, databases):
         repeat_in_lanes(database.write_and_flush, flushes)
         repeat_in_lanes(database.write_synchronously, writes)
     repeat_in_lanes(two_copies.flush_complete_write, flushes)
-    with busy_disk(site):
-        # The lanes leave these flushes to Python, so no tally is asked.
-        for _ in range(LEAST_COMMITS):
-            three_copies.write_and_flush()
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool, site.mounted.create("busy", "16M").open("r+b") as busy:
+        for _ in range(BUSY_AFTER_WRITES):
+            os.pwrite(busy.fileno(), os.urandom(COPIED_BYTES), 0)
+        repeat_in_lanes(partial(commit_beside_a_copy, pool, busy, three_copies), flushes)
         repeat_in_lanes(partial(commit_together, pool, databases), flushes)
 
 
