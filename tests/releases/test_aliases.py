@@ -32,6 +32,7 @@ def gone():
     return {(module, name) for module, *names in rows for name in names}
 
 
+@slow
 def test_every_name_of_the_latest_release_imports_and_takes_its_arguments():
     assert missing_from(LATEST) - gone() == set()
 

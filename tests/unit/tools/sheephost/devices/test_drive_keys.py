@@ -28,6 +28,7 @@ from sheephost.machine.machine import Machine
 from sheephost.restore import restore_proof, sealing
 from unit.sheepfs.metadata.secret_site import KEYS, make_site
 
+pytestmark = pytest.mark.slow
 CLUSTER, UUID = "ab" * 16, "01234567-89ab-cdef-0123-456789abcdef"
 DRIVE_KEY = b"the key of one drive"
 OLD, NEW = ClusterKey(bytes(range(32))), ClusterKey(bytes(32), 2)
