@@ -22,7 +22,7 @@ from unit.storaged.store.helpers import open_store, trust
 pytestmark = slow
 SIZES = Sizes(log=256, segment=4096, most_segments=8, pool=1024, reserve=0)
 ARCHIVES = (
-    "e2e/former_cluster.tar.xz",
+    "../../e2e/former_cluster.tar.xz",
     "offline/format_4.tar.xz",
     "store/former_directory.tar.xz",
     "store/logged_directory.tar.xz",

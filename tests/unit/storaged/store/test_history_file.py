@@ -8,6 +8,7 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.tallies import DISK, MAX_REPORT_BYTES, MINUTES, RINGS, Heading, Report, Tally
 from sheephost.devices.node_files import own_entries
+from sheephost.machine.machine import Machine
 from storaged.store.disk import FileDisk
 from storaged.store.history_file import NAME, SIZE_BYTES, SLOT_BYTES, read_steps, store
 
@@ -61,7 +62,7 @@ def test_the_file_has_a_fixed_size_and_belongs_to_the_node(tmp_path):
             store(disk, report(at=at, step_s=ring.step_s, source=str(at)))
         assert [Heading.of(one).at for one in read_steps(disk, ring.step_s, ends)] == ends[1:]
     assert SIZE_BYTES - SLOT_BYTES < (tmp_path / NAME).stat().st_size <= SIZE_BYTES == 36 << 20
-    assert [path.name for path in own_entries(tmp_path)] == [NAME]
+    assert [path.name for path in own_entries(Machine(), tmp_path)] == [NAME]
 
 
 @pytest.mark.parametrize("damage", [FaultyDisk.rot, FaultyDisk.make_unreadable])
