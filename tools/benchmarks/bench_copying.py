@@ -47,8 +47,8 @@ class Cost(NamedTuple):
 class CopyingTestbed(ColdTestbed):
     """Three nodes, each of which has a copy or a shard of everything."""
 
-    def __init__(self, directory: Path, size_bytes: int) -> None:
-        super().__init__(directory, size_bytes, Code(2, 1), COPIES, GROUPS)
+    def __init__(self, directory: Path, size_bytes: int, encrypted: bool = False) -> None:
+        super().__init__(directory, size_bytes, Code(2, 1), COPIES, GROUPS, encrypted)
 
     def filled_with_holes(self) -> Path:
         """Return a new disk with some blocks of zeros in every object, as most real ones have."""
@@ -162,9 +162,11 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     for name in arguments.only:
         job, turns = JOBS[name], []
         say(job.title)
-        testbeds = [CopyingTestbed(directory / "ours", arguments.size)]
+        testbeds = [CopyingTestbed(directory / "ours", arguments.size, arguments.encrypted)]
         if source:
-            testbeds.append(CopyingTestbed(directory / "beside", arguments.size))
+            testbeds.append(
+                CopyingTestbed(directory / "beside", arguments.size, arguments.encrypted)
+            )
             testbeds[-1].env["PYTHONPATH"] = str(source)
         with ExitStack() as stack:
             for testbed in testbeds:
@@ -176,7 +178,8 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
                 costs = " / ".join(f"{cost.processor_us:,.0f}" for cost in turns[-1])
                 say(f"  turn {number}/{arguments.turns}: {costs} processor µs for each MiB")
         rows.append(summary(name, turns))
-    return {"beside": arguments.beside, "size": arguments.size, "jobs": rows}
+    settings = {name: getattr(arguments, name) for name in ("beside", "size", "encrypted")}
+    return settings | {"jobs": rows}
 
 
 def table(results: dict[str, Any]) -> str:
@@ -201,6 +204,7 @@ def build_parser() -> argparse.ArgumentParser:
     size = argument_type(lambda text: parse_size(text, "size", OBJECT_SIZE))
     turns = argument_type(lambda text: parse_count(text, "turns", 1, 1000))
     add("--beside", metavar="COMMIT", help="measure this commit, too, and tell the ratio")
+    add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")
     add("--only", nargs="+", choices=JOBS, default=[*JOBS], metavar="JOB", help=", ".join(JOBS))
     add("--turns", type=turns, default="3", metavar="N", help="runs of each job (default 3)")
     add("--size", type=size, default="512M", help="of the disk that is copied (default 512M)")

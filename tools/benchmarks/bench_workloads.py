@@ -2,10 +2,12 @@
 
 --profile vm measures what a VM gets: through QEMU, with encrypted links, on a full disk that is
 far larger than the caches. It needs root.
---profile capped measures the ceiling of a host with many cores: 16 disks through QEMU, while each
-thread of the mount and the nodes may use a tenth of a core. It needs root too.
+--profile ceiling measures what limits a host with many cores: the time of the busiest thread for a
+request, with 16 disks through QEMU.
+--profile capped runs such jobs while each thread of the mount and the nodes may use a tenth of a
+core. It needs root too.
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
---beside-ceph and --beside-file can be added to any of them.
+--beside-ceph, --beside-file and --beside-aio can be added to any of them.
 A run in which the hypervisor took the processors away is repeated. After a job's turns, one more
 run counts the Python calls in the event loops of the mount and the nodes.
 """
@@ -42,6 +44,7 @@ from sheepfs.runtime.units import format_size, parse_count, parse_duration, pars
 MOST_STEAL = 0.05
 ATTEMPTS = 4
 FIO_DISK_BYTES = 512 << 20
+AIO_MODES = ("threads", "native", "io_uring")
 NOT_COUNTED = {"calls": None, "idle_calls": None}
 COLUMNS = (
     ("rate", "requests/s", ",.0f"),
@@ -52,6 +55,24 @@ COLUMNS = (
     ("syscalls", "read and write syscalls per request", ".1f"),
     ("calls", "Python calls per request", ",.1f"),
     ("idle_calls", "of them also when idle", ",.1f"),
+)
+VM_COLUMNS = (
+    *COLUMNS,
+    ("read_kib", "KiB read from the drive per request", ".1f"),
+    ("qemu_us", "QEMU's processor µs per request", ",.0f"),
+    ("copier_mib_per_s", "copier's MiB/s", ",.1f"),
+    ("reader_rate", "reader's requests/s", ",.0f"),
+    ("reader_p99_ms", "reader's p99 ms", ".1f"),
+)
+CEILING_COLUMNS = (
+    ("rate", "requests/s", ",.0f"),
+    ("mount_loop_us", "µs per request in the mount's loop", ",.0f"),
+    ("mount_busiest_us", "in its busiest thread", ",.0f"),
+    ("busiest_node_loop_us", "in the busiest node's loop", ",.0f"),
+    ("nodes_busiest_us", "in the busiest thread of a node or OSD", ",.0f"),
+    ("processor_us", "in all threads", ",.0f"),
+    ("qemu_us", "and in QEMU", ",.0f"),
+    ("read_kib", "KiB read from the drive per request", ".1f"),
 )
 CAPPED_COLUMNS = (
     ("rate", "requests/s", ",.0f"),
@@ -74,6 +95,7 @@ class Profile:
         on_request: further jobs, which run only if --only names them.
         unequal: what differs between sheepfs and Ceph.
         doubts: returns the reasons not to believe a run.
+        run_job: runs a job that goes through QEMU.
     """
 
     jobs: Sequence[Workload | VmJob]
@@ -83,6 +105,7 @@ class Profile:
     on_request: Sequence[Workload | VmJob] = ()
     columns: Sequence[tuple[str, str, str]] = COLUMNS
     doubts: Callable[[Run], list[str]] = lambda run: []
+    run_job: Callable[[VmJob, Testbed, float, Tally], None] = vm_profile.run_job
 
     @property
     def by_name(self) -> dict[str, Workload | VmJob]:
@@ -92,7 +115,23 @@ class Profile:
 
 PROFILES = {
     "fio": Profile(WORKLOADS, Testbed, FIO_DISK_BYTES, ceph.UNEQUAL, ON_REQUEST),
-    "vm": Profile(vm_profile.JOBS, vm_profile.Site, vm_profile.DISK_BYTES, ceph.UNEQUAL_IN_QEMU),
+    "vm": Profile(
+        vm_profile.JOBS,
+        vm_profile.Site,
+        vm_profile.DISK_BYTES,
+        ceph.UNEQUAL_IN_QEMU,
+        on_request=[vm_profile.COMMITS_AND_READS],
+        columns=VM_COLUMNS,
+    ),
+    "ceiling": Profile(
+        capped_profile.CEILING_JOBS,
+        capped_profile.CappedSite,
+        capped_profile.DISK_BYTES,
+        ceph.UNEQUAL_WITHOUT_CAPS,
+        on_request=[capped_profile.REMOTE_READS],
+        columns=CEILING_COLUMNS,
+        run_job=partial(capped_profile.run_job, has_caps=False),
+    ),
     "capped": Profile(
         capped_profile.JOBS,
         capped_profile.CappedSite,
@@ -101,6 +140,7 @@ PROFILES = {
         on_request=[capped_profile.REMOTE_READS],
         columns=CAPPED_COLUMNS,
         doubts=capped_profile.doubts,
+        run_job=capped_profile.run_job,
     ),
 }
 
@@ -165,7 +205,7 @@ def _in_mean(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 def _one_copy_bytes(arguments: argparse.Namespace, spread_bytes: int) -> int:
     if arguments.profile == "vm":
         return vm_profile.data_bytes(arguments.size)
-    if arguments.profile == "capped":
+    if arguments.profile in ("ceiling", "capped"):
         return int(capped_profile.DISKS * arguments.size)
     return data_bytes(arguments.size, spread_bytes)
 
@@ -182,10 +222,18 @@ def _testbeds(
     if beside := _name_of_other(arguments):
         testbeds.append(_other(kind, arguments, directory))
         others.append({"name": beside})
+    for testbed in testbeds:
+        testbed.aio = arguments.aio
+    for mode in arguments.beside_aio:
+        testbeds.append(kind(directory / mode, *sizes, None, arguments.encrypted, arguments.nodes))
+        testbeds[-1].aio = mode
+        others.append({"name": f"aio={mode}"})
+    for testbed in testbeds:
+        testbed.has_serial_writes = arguments.serial_writes
     if arguments.beside_ceph:
         room = _one_copy_bytes(arguments, arguments.spread)
         cache = None if arguments.profile == "fio" else vm_profile.CACHE_BYTES
-        caches_data = arguments.profile != "capped"
+        caches_data = arguments.profile in ("fio", "vm")
         peer = ceph.Ceph(directory / "ceph", *sizes, arguments.nodes, room, cache, caches_data)
         testbeds.append(peer)
         others.append({"name": f"Ceph {peer.version()}", "unequal": profile.unequal})
@@ -215,7 +263,16 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
                 say(f"  {ratios}")
         peaks = [testbed.peak_mib() for testbed in testbeds]
     in_mean = _in_mean(rows)
-    settings = ("profile", "size", "spread", "encrypted", "nodes", "runtime")
+    settings = (
+        "profile",
+        "size",
+        "spread",
+        "encrypted",
+        "nodes",
+        "runtime",
+        "aio",
+        "serial_writes",
+    )
     return {
         "beside": others[0]["name"] if others else None,
         "others": [
@@ -237,9 +294,7 @@ def _measure_job(
     def once(testbed: Testbed, counts_calls: bool = False) -> Tally:
         tally = Tally(counts_calls)
         if isinstance(workload, VmJob):
-            is_capped = arguments.profile == "capped"
-            run_job = capped_profile.run_job if is_capped else vm_profile.run_job
-            run_job(workload, testbed, arguments.runtime, tally)
+            PROFILES[arguments.profile].run_job(workload, testbed, arguments.runtime, tally)
         else:
             job = run_pgbench if workload is PGBENCH else run_fio
             job(workload, testbed, arguments.runtime, tally)
@@ -355,10 +410,19 @@ def table(results: dict[str, Any]) -> str:
     return text
 
 
+def _jobs_in_words() -> str:
+    lists = [
+        f"With --profile {name}: {', '.join(job.name for job in profile.jobs)}; and only if named:"
+        f" {', '.join(job.name for job in profile.on_request)}."
+        for name, profile in PROFILES.items()
+    ]
+    return " ".join([*lists, "pgbench needs root, and installs Debian's postgresql"])
+
+
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     parser = argparse.ArgumentParser(prog="tools/bench workloads", description=__doc__)
-    add, names = parser.add_argument, [workload.name for workload in WORKLOADS]
+    add = parser.add_argument
     size = argument_type(lambda text: parse_size(text, "size", OBJECT_SIZE))
     turns = argument_type(lambda text: parse_count(text, "turns", 1, 1000))
     nodes = argument_type(lambda text: parse_count(text, "nodes", 3, 16))
@@ -370,17 +434,21 @@ def build_parser() -> argparse.ArgumentParser:
     beside("--beside-plain", action="store_true", help="compare --encrypted with no encryption")
     add("--beside-ceph", action="store_true", help="compare with a throw-away Ceph from Debian")
     add("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
+    add(
+        "--beside-aio",
+        nargs="+",
+        choices=AIO_MODES,
+        default=[],
+        metavar="MODE",
+        help="compare with these modes of --aio, each on a cluster of its own",
+    )
+    add("--aio", choices=AIO_MODES, default="threads", help="QEMU's mode (default threads)")
+    add(
+        "--serial-writes", action="store_true", help="lock a file for each write, as old kernels do"
+    )
     add("--profile", choices=PROFILES, default="fio", help="which set of jobs (default fio)")
     add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")
-    add(
-        "--only",
-        nargs="+",
-        metavar="JOB",
-        help=f"of: {', '.join(names)}. Two more run only if they are named: reads, and pgbench,"
-        " which needs root and installs Debian's postgresql. With --profile vm: "
-        f"{', '.join(job.name for job in vm_profile.JOBS)}. With --profile capped: "
-        f"{', '.join(job.name for job in capped_profile.JOBS)}, and remote-reads if it is named",
-    )
+    add("--only", nargs="+", metavar="JOB", help=_jobs_in_words())
     add("--turns", type=turns, default="3", metavar="N", help="runs of each job (default 3)")
     add(
         "--runtime",
@@ -400,7 +468,7 @@ def build_parser() -> argparse.ArgumentParser:
     calls("--calls-only", action="store_true", help="count Python calls, and measure no rates")
     calls("--no-calls", action="store_true", help="leave out the run that counts Python calls")
     add("--nodes", type=nodes, default="3", metavar="N", help="for the three copies (default 3)")
-    add("--size", type=size, help="of a full disk (default 512M; vm: 8G; capped: 16M)")
+    add("--size", type=size, help="of a full disk (default 512M; vm: 8G; ceiling, capped: 16M)")
     add("--spread", type=size, default="64G", help="of the large, thin disk (default 64G)")
     add("--directory", help="for the clusters' data (default: the temporary one)")
     add("--json", action="store_true", help="print JSON instead of a table")
@@ -422,6 +490,9 @@ def parse(
             parser.error(f"--profile {arguments.profile} has no job {name}: try {', '.join(names)}")
     if uses_qemu and arguments.beside_spread:
         parser.error(f"--beside-spread needs a spread disk: --profile {arguments.profile} has none")
+    arguments.beside_aio = list(dict.fromkeys(arguments.beside_aio))
+    if not uses_qemu and (arguments.beside_aio or arguments.aio != "threads"):
+        parser.error("--aio and --beside-aio need QEMU: add --profile vm")
     if arguments.profile == "capped" and arguments.beside_file:
         parser.error("--profile capped cannot run with --beside-file: a file has no threads to cap")
     return arguments
@@ -439,7 +510,7 @@ def main() -> int:
         parser.error(f"{ceph.PACKAGES} has no Ceph: tools/bench workloads --beside-ceph fetches it")
     if PGBENCH.name in arguments.only and not postgres.find_programs():
         parser.error(f"pgbench cannot run: {postgres.NEEDS}")
-    spreads = [arguments.spread]
+    spreads = [arguments.spread] * (1 + len(arguments.beside_aio))
     if _name_of_other(arguments):
         spreads.append(arguments.beside_spread or arguments.spread)
     needed = sum(3 * _one_copy_bytes(arguments, spread) for spread in spreads)

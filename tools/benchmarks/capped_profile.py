@@ -1,7 +1,8 @@
-"""The jobs of `tools/bench workloads --profile capped`: the ceiling of a host with many cores.
+"""The jobs of `tools/bench workloads --profile ceiling` and `capped`: a host with many cores.
 
-Sixteen VMs share one mount. Each thread of the mount and the nodes, or of Ceph's OSDs, gets a
-tenth of a core. QEMU is not capped, since each VM brings its own.
+Sixteen VMs share one mount. On such a host, the busiest thread sets the ceiling, and `ceiling`
+tells that thread's time for a request. With `capped`, each thread of the mount and the nodes, or of
+Ceph's OSDs, gets a tenth of a core. QEMU is not capped, since each VM brings its own.
 """
 
 from __future__ import annotations
@@ -9,12 +10,12 @@ from __future__ import annotations
 from contextlib import nullcontext
 from dataclasses import replace
 
-from benchmarks import thread_caps
+from benchmarks import thread_caps, vm_loads
 from benchmarks.fio_jobs import MIB
 from benchmarks.own_directory import say
 from benchmarks.repeating import repeating
 from benchmarks.virtio_disk import Operation
-from benchmarks.vm_profile import Site, VmJob, drive, measure_job
+from benchmarks.vm_profile import Site, VmJob
 from benchmarks.workload_runs import WARM_UP, Run, Tally, pid_of
 from benchmarks.workloads import Testbed
 
@@ -35,6 +36,12 @@ JOBS = (
 )
 REMOTE_READS = replace(_READS.remote(), is_in_mean=False)
 """Runs only if --only names it."""
+CEILING_JOBS = (
+    *JOBS,
+    VmJob(
+        "stream-reads", "sequential 1 MiB reads", Operation.READ, 1024, 1, is_sequential=True
+    ).remote(),
+)
 
 
 class CappedSite(Site):
@@ -43,7 +50,9 @@ class CappedSite(Site):
     limits_memory = False
 
 
-def run_job(job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally) -> None:
+def run_job(
+    job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally, has_caps: bool = True
+) -> None:
     """Warm up, and measure all disks at once for `runtime_s` and a final flush."""
     mount = testbed.far if job.is_remote else testbed.near
     paths = [mount / f"vm{number}.raw" for number in range(DISKS)]
@@ -57,10 +66,11 @@ def run_job(job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally) -> Non
     testbed.sync()  # Dirty pages cannot be evicted.
     with repeating(testbed.evict_data, EVICT_EVERY_S) if is_reading else nullcontext():
         # Without the caps, the warm-up gets ten times as far.
-        drive(disks, job, testbed.size_bytes, WARM_UP * runtime_s)
+        vm_loads.drive([job.load(disk, testbed.size_bytes) for disk in disks], WARM_UP * runtime_s)
         testbed.wait_idle()
-        with thread_caps.capped_threads(pids):
-            measure_job(job, testbed, paths[0], disks, runtime_s, tally)
+        loads = [job.load(disk, testbed.size_bytes) for disk in disks]
+        with thread_caps.capped_threads(pids) if has_caps else nullcontext():
+            vm_loads.measure(testbed, paths[0], loads, runtime_s, tally)
     testbed.wait_idle()
 
 

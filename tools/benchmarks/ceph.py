@@ -12,6 +12,7 @@ import json
 import os
 import subprocess
 import sysconfig
+from collections.abc import Sequence
 from pathlib import Path
 from uuid import uuid4
 
@@ -48,6 +49,7 @@ _THROUGH_QEMU = (
     "sheepfs may acknowledge any write from its cache, while cache=none turns librbd's cache off."
     " Each run includes a final flush.",
 )
+UNEQUAL_WITHOUT_CAPS = (*_THROUGH_QEMU, *_ALWAYS_UNEQUAL)
 UNEQUAL_WITH_CAPS = (
     *_THROUGH_QEMU,
     "QEMU is not capped, so neither is Ceph's client. The mount of sheepfs is.",
@@ -233,6 +235,14 @@ class Ceph(Testbed):
 
     def snapshot(self, path: Path) -> None:
         self._call("rbd", "snap", "create", f"{path.name}@t{next(self._numbers)}")
+
+    def clone(self, template: Path, paths: Sequence[Path]) -> None:
+        snapshot = f"{template.name}@base"
+        self._call("rbd", "snap", "create", snapshot)
+        self._call("rbd", "snap", "protect", snapshot)
+        for path in paths:
+            self._call("rbd", "clone", snapshot, path.name)
+            super().make(path, template.stat().st_size)
 
     def evict_data(self) -> None:
         """Do nothing: without `caches_data`, every read needs the drive."""

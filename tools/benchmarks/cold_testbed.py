@@ -48,10 +48,18 @@ class ColdTestbed(Testbed):
     """
 
     def __init__(
-        self, directory: Path, size_bytes: int, code: Code, nodes: int = 0, groups: int = 0
+        self,
+        directory: Path,
+        size_bytes: int,
+        code: Code,
+        nodes: int = 0,
+        groups: int = 0,
+        encrypted: bool = False,
     ) -> None:
         self._options = ["--pgs", str(groups)] if groups else []
-        super().__init__(directory, size_bytes, 0, node_count=nodes or code.shards + 1)
+        super().__init__(
+            directory, size_bytes, 0, encrypted=encrypted, node_count=nodes or code.shards + 1
+        )
         self.code = code
         self.due_bytes = 0
         self._due: list[Path] = []
@@ -64,7 +72,8 @@ class ColdTestbed(Testbed):
 
     def _ask(self, question: Callable[[Session], Awaitable[_T]]) -> _T:
         async def ask() -> _T:
-            async with connect_async(self.etcd_address, self.cluster) as client:
+            identity = self.identity if self.secure else None
+            async with connect_async(self.etcd_address, self.cluster, identity=identity) as client:
                 return await question(client.session)
 
         return trio.run(ask)

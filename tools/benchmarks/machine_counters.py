@@ -19,12 +19,13 @@ class Counters(NamedTuple):
     """Totals since boot, or between two readings. A disk's count all that uses it.
 
     Attributes:
-        flushes, written_bytes: None if the directory is on no block device.
+        flushes, written_bytes, read_bytes: None if the directory is on no block device.
         stolen_ticks, ticks: of all processors.
     """
 
     flushes: int | None
     written_bytes: int | None
+    read_bytes: int | None
     stolen_ticks: int
     ticks: int
 
@@ -34,12 +35,12 @@ class Counters(NamedTuple):
 
     def plus(self, other: Counters, times: int = 1) -> Counters:
         """Return the sum with a multiple of another."""
-        flushes, written = (
+        flushes, written, read = (
             None if ours is None or theirs is None else ours + times * theirs
-            for ours, theirs in zip(self[:2], other[:2], strict=True)
+            for ours, theirs in zip(self[:3], other[:3], strict=True)
         )
         stolen = self.stolen_ticks + times * other.stolen_ticks
-        return Counters(flushes, written, stolen, self.ticks + times * other.ticks)
+        return Counters(flushes, written, read, stolen, self.ticks + times * other.ticks)
 
     @property
     def steal(self) -> float:
@@ -52,8 +53,9 @@ def parse(disk_stat: str, proc_stat: str) -> Counters:
     disk = [int(field) for field in disk_stat.split()]
     # The two fields after steal are the time of guests, which user and nice include already.
     times = [int(field) for field in proc_stat.split()[1:9]]
-    flushes, written = (disk[15], disk[6] * SECTOR) if disk else (None, None)
-    return Counters(flushes, written, times[7], sum(times))
+    if not disk:
+        return Counters(None, None, None, times[7], sum(times))
+    return Counters(disk[15], disk[6] * SECTOR, disk[2] * SECTOR, times[7], sum(times))
 
 
 def read_counters(directory: Path) -> Counters:

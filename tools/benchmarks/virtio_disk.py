@@ -71,7 +71,7 @@ class VirtioDisk:
     def __init__(
         self, connection: socket.socket, qemu: ManagedProcess, cleanup: ExitStack, slots: int
     ) -> None:
-        self._connection, self._qemu = connection, qemu
+        self._connection, self.qemu = connection, qemu
         memory_fd = os.memfd_create("guest")
         self._kick, self._call = os.eventfd(0, os.EFD_NONBLOCK), os.eventfd(0, os.EFD_NONBLOCK)
         for fd in memory_fd, self._kick, self._call:
@@ -169,7 +169,7 @@ class VirtioDisk:
         self._barrier.acquire()
 
     def _failure(self, what: str) -> StartError:
-        return StartError(f"{self._qemu.name}: {what}{self._qemu.last_words()}")
+        return StartError(f"{self.qemu.name}: {what}{self.qemu.last_words()}")
 
 
 class Completions:

@@ -1,26 +1,24 @@
 """The jobs of `tools/bench workloads --profile vm`: what a VM gets at a real site.
 
-All jobs go through QEMU to one full disk, which is far larger than the caches. QEMU keeps running
-from job to job, as that of a VM does.
+All jobs go through QEMU, and most to one full disk, which is far larger than the caches. QEMU
+keeps running from job to job, as that of a VM does.
 """
 
 from __future__ import annotations
 
-import random
 import socket
-import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, replace
-from itertools import count
 from pathlib import Path
 
+from benchmarks import boot_storm, vm_loads
 from benchmarks.fio_jobs import MIB
 from benchmarks.memory_limits import limited_memory
 from benchmarks.own_directory import say
 from benchmarks.repeating import repeating
-from benchmarks.virtio_disk import Completions, Operation, VirtioDisk, flush_all
+from benchmarks.virtio_disk import Operation, VirtioDisk
+from benchmarks.vm_loads import FLUSH, Load, drive, offsets
 from benchmarks.workload_runs import WARM_UP, Tally
 from benchmarks.workloads import Testbed
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -31,6 +29,7 @@ CACHE_BYTES = 256 * MIB
 MEMORY_BYTES = 192 * MIB + CACHE_BYTES
 """For each node and each mount. Linux charges the pages of local reads to the mount."""
 QUIET_PAUSE_S = 0.5
+COMMITTING_VMS = 8
 
 
 class Site(Testbed):
@@ -78,6 +77,7 @@ class VmJob:
         is_remote: no node is on the VM's host.
         has_neighbour: a second VM reads two blocks a second.
         is_in_mean: it counts in the geometric mean. New jobs do not, so that means stay comparable.
+        run: measures a job that is more than one load on the full disk. It gets the mount.
     """
 
     name: str
@@ -91,19 +91,76 @@ class VmJob:
     has_neighbour: bool = False
     is_after_snapshot: bool = False
     is_in_mean: bool = True
+    run: Callable[[Testbed, Path, float, Tally], None] | None = None
 
     def remote(self) -> VmJob:
         """Return the same job for a VM whose host has no node."""
         title = f"{self.title}, not local"
         return replace(self, name=f"remote-{self.name}", title=title, is_remote=True)
 
+    def load(self, disk: VirtioDisk, disk_bytes: int, first_slot: int = 0) -> Load:
+        """Return its requests for one disk."""
+        size, then = self.size_kib * 1024, [FLUSH] if self.commits else []
+        places = offsets(disk_bytes, size, self.is_sequential)
+        requests = ([(self.operation, offset, size), *then] for offset in places)
+        return Load(disk, range(first_slot, first_slot + self.depth), requests)
 
+
+def _full_disk(testbed: Testbed, mount: Path) -> Path:
+    if not (testbed.near / "full.raw").exists():
+        say(f"  filling the disk in {testbed.directory}")
+        testbed.full()
+        testbed.wait_idle()
+    return mount / "full.raw"
+
+
+def copying(disk: VirtioDisk, disk_bytes: int) -> Load:
+    """Return a load that copies the first half of a disk to the second, a MiB at a time."""
+    half = disk_bytes // MIB // 2 * MIB
+    requests = (
+        [(Operation.READ, offset, MIB), (Operation.WRITE, half + offset, MIB)]
+        for offset in offsets(half, MIB, is_sequential=True)
+    )
+    return Load(disk, range(_STREAM.depth), requests)
+
+
+def _run_mixed(testbed: Testbed, mount: Path, runtime_s: float, tally: Tally) -> None:
+    """Have several VMs commit, while one copies and one reads the full disk."""
+    path = _full_disk(testbed, mount)
+    small_bytes = max(testbed.size_bytes // 64 // MIB, 1) * MIB
+    copy_bytes = COMMITTING_VMS * small_bytes
+    small = [testbed.full(f"vm{number}", small_bytes) for number in range(COMMITTING_VMS)]
+    committing = [testbed.through_qemu(one, _COMMITS.depth) for one in small]
+    copied = testbed.through_qemu(testbed.full("copied", copy_bytes), _STREAM.depth)
+    testbed.wait_idle()
+    for seconds, sums in (WARM_UP * runtime_s, Tally()), (runtime_s, tally):
+        commits = [_COMMITS.load(disk, small_bytes) for disk in committing]
+        copier = copying(copied, copy_bytes)
+        reader = replace(_READ, depth=8).load(testbed.through_qemu(path), testbed.size_bytes)
+        vm_loads.measure(testbed, path, commits, seconds, sums, beside=[copier, reader])
+        sums.reader_latencies.update(reader.latencies_ns)
+        sums.copied_mib += len(copier.latencies_ns)
+
+
+def _run_commits_and_reads(testbed: Testbed, mount: Path, runtime_s: float, tally: Tally) -> None:
+    """Read beside commits that overlap. A write during a flush may block the disk's QEMU."""
+    path = _full_disk(testbed, mount)
+    disk = testbed.through_qemu(path)
+    for seconds, sums in (WARM_UP * runtime_s, Tally()), (runtime_s, tally):
+        commits = COMMITS_AND_READS.load(disk, testbed.size_bytes)
+        reader = _READ.load(disk, testbed.size_bytes, first_slot=COMMITS_AND_READS.depth)
+        vm_loads.measure(testbed, path, [commits], seconds, sums, beside=[reader])
+        sums.reader_latencies.update(reader.latencies_ns)
+
+
+_COMMITS = VmJob("commits", "commit of 4 KiB", Operation.WRITE, 4, 1, commits=True)
+_READ = VmJob("reads-1", "4 KiB reads, depth 1", Operation.READ, 4, 1)
 _WRITES = VmJob("writes", "4 KiB writes, depth 32", Operation.WRITE, 4, 32)
 _STREAM = VmJob(
     "stream", "sequential 1 MiB writes, depth 4", Operation.WRITE, 1024, 4, is_sequential=True
 )
 _READS = (
-    VmJob("reads-1", "4 KiB reads, depth 1", Operation.READ, 4, 1),
+    _READ,
     VmJob("reads", "4 KiB reads, depth 32", Operation.READ, 4, 32),
     VmJob("reads-16k", "16 KiB reads, depth 32", Operation.READ, 16, 32),
     VmJob("reads-64k", "64 KiB reads, depth 8", Operation.READ, 64, 8),
@@ -115,8 +172,17 @@ _STREAM_READS = replace(
     operation=Operation.READ,
     is_in_mean=False,
 )
+_BOOT_STORM = VmJob(
+    "boot-storm",
+    f"boot storm of {boot_storm.VMS} clones, {boot_storm.READ_BYTES // 1024} KiB reads",
+    Operation.READ,
+    boot_storm.READ_BYTES // 1024,
+    boot_storm.DEPTH,
+    is_in_mean=False,
+    run=boot_storm.run,
+)
 JOBS = (
-    VmJob("commits", "commit of 4 KiB", Operation.WRITE, 4, 1, commits=True),
+    _COMMITS,
     _WRITES,
     VmJob("writes-16k", "16 KiB writes, depth 32", Operation.WRITE, 16, 32),
     _STREAM,
@@ -131,6 +197,15 @@ JOBS = (
         has_neighbour=True,
         is_in_mean=False,
     ),
+    replace(
+        _COMMITS,
+        name="mixed",
+        title=f"commits of {COMMITTING_VMS} VMs, beside a copy and random reads",
+        is_in_mean=False,
+        run=_run_mixed,
+    ),
+    _BOOT_STORM,
+    _BOOT_STORM.remote(),
     # Last, because its snapshots stay.
     replace(
         _WRITES,
@@ -140,95 +215,48 @@ JOBS = (
         is_in_mean=False,
     ),
 )
+COMMITS_AND_READS = replace(
+    _COMMITS,
+    name="commits-and-reads",
+    title="commits, depth 4, beside reads of the same disk",
+    depth=4,
+    is_in_mean=False,
+    run=_run_commits_and_reads,
+)
+"""Runs only if --only names it."""
 
 
 def data_bytes(size_bytes: int) -> int:
-    """Return about how much one copy of the disk and its snapshots takes."""
-    return size_bytes + size_bytes // 8
+    """Return about how much one copy of the disks and their snapshots takes."""
+    snapshots, mixed = size_bytes // 8, size_bytes // 4
+    return size_bytes + snapshots + mixed + min(boot_storm.TEMPLATE_BYTES, size_bytes)
 
 
 def run_job(job: VmJob, testbed: Testbed, runtime_s: float, tally: Tally) -> None:
     """Warm up, and measure for `runtime_s` and a final flush."""
-    if not (testbed.near / "full.raw").exists():
-        say(f"  filling the disk in {testbed.directory}")
-        testbed.full()
-        testbed.wait_idle()
-    path = (testbed.far if job.is_remote else testbed.near) / "full.raw"
-    disk = testbed.through_qemu(path)
-    with _quiet_vm(testbed) if job.has_neighbour else nullcontext():
-        drive([disk], job, testbed.size_bytes, WARM_UP * runtime_s)
-        if job.is_after_snapshot:
-            testbed.snapshot(path)
-        measure_job(job, testbed, path, [disk], runtime_s, tally)
+    mount = testbed.far if job.is_remote else testbed.near
+    if job.run:
+        job.run(testbed, mount, runtime_s, tally)
+    else:
+        _run_alone(job, testbed, _full_disk(testbed, mount), runtime_s, tally)
     testbed.wait_idle()
 
 
-def measure_job(
-    job: VmJob,
-    testbed: Testbed,
-    path: Path,
-    disks: Sequence[VirtioDisk],
-    runtime_s: float,
-    tally: Tally,
-) -> None:
-    """Run a job on disks of one mount, and fill in `tally`. `path` is that of any of the disks."""
-    with tally.watch(testbed, path):
-        began = time.monotonic()
-        latencies_ns = drive(disks, job, testbed.size_bytes, runtime_s)
-        tally.elapsed_s = time.monotonic() - began
-    tally.requests, tally.latencies["request"] = len(latencies_ns), Counter(latencies_ns)
-
-
-def drive(disks: Sequence[VirtioDisk], job: VmJob, disk_bytes: int, runtime_s: float) -> list[int]:
-    """Keep a job's requests in flight on each disk, then flush. Return their nanoseconds."""
-    size = job.size_kib * 1024
-    offsets = {disk: _offsets(disk_bytes, size, job.is_sequential) for disk in disks}
-    completions = Completions(disks)
-    now = time.monotonic_ns()
-    end = now + round(1e9 * runtime_s)
-    began: dict[tuple[VirtioDisk, int], int] = {}
-    needs_flush: set[tuple[VirtioDisk, int]] = set()
-    latencies_ns = []
-
-    def begin(disk: VirtioDisk, slot: int) -> None:
-        began[disk, slot] = now
-        disk.submit(slot, job.operation, next(offsets[disk]), size)
-        if job.commits:
-            needs_flush.add((disk, slot))
-
-    for disk in disks:
-        for slot in range(job.depth):
-            begin(disk, slot)
-        disk.send()
-    while began:
-        done = completions.wait()
-        now = time.monotonic_ns()
-        for disk, slots in done.items():
-            for slot in slots:
-                if (disk, slot) in needs_flush:
-                    needs_flush.remove((disk, slot))
-                    disk.submit(slot, Operation.FLUSH)
-                    continue
-                latencies_ns.append(now - began.pop((disk, slot)))
-                if now < end:
-                    begin(disk, slot)
-            disk.send()
-    flush_all(disks)
-    return latencies_ns
-
-
-def _offsets(disk_bytes: int, size: int, is_sequential: bool) -> Iterator[int]:
-    places = disk_bytes // size
-    for place in count(random.randrange(places)):
-        yield (place if is_sequential else random.getrandbits(48)) % places * size
+def _run_alone(job: VmJob, testbed: Testbed, path: Path, runtime_s: float, tally: Tally) -> None:
+    disk = testbed.through_qemu(path)
+    with _quiet_vm(testbed) if job.has_neighbour else nullcontext():
+        drive([job.load(disk, testbed.size_bytes)], WARM_UP * runtime_s)
+        if job.is_after_snapshot:
+            testbed.snapshot(path)
+        vm_loads.measure(testbed, path, [job.load(disk, testbed.size_bytes)], runtime_s, tally)
 
 
 def _quiet_vm(testbed: Testbed) -> AbstractContextManager[None]:
     disk = testbed.through_qemu(testbed.full("quiet", OBJECT_SIZE))
-    offsets = _offsets(OBJECT_SIZE, BLOCK_SIZE, is_sequential=False)
+    places = offsets(OBJECT_SIZE, BLOCK_SIZE, is_sequential=False)
 
     def read() -> None:
-        disk.submit(0, Operation.READ, next(offsets), BLOCK_SIZE)
+        disk.submit(0, Operation.READ, next(places), BLOCK_SIZE)
         disk.wait()
 
     return repeating(read, QUIET_PAUSE_S)

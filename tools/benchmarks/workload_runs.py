@@ -47,13 +47,17 @@ class Run(NamedTuple):
 
     Attributes:
         rate: reads and writes a second.
-        flushes, written_kib: of the device, for each read or write; None if it has no counters.
+        flushes, written_kib, read_kib: of the device, for each request; None if it has no counters.
         steal: the share of the processors' time that the hypervisor took.
         syscalls, processor_us: of all threads of the mount and the nodes, for each read or write.
         mount_us, nodes_us: the two parts of `processor_us`. Ceph's OSDs count as nodes.
         mount_loop_us, nodes_loop_us: what the event loops take of those parts.
         mount_busiest, nodes_busiest: the share of a core that the busiest thread used.
         foreign_cores: how many cores other programs used meanwhile.
+        busiest_node_loop_us: the largest part of `nodes_loop_us`.
+        mount_busiest_us, nodes_busiest_us: the time of the busiest thread, for each request.
+        qemu_us: the time of all QEMUs, which is not part of `processor_us`.
+        reader_rate, reader_p99_ms, copier_mib_per_s: what the other loads of a mixed job got.
     """
 
     rate: float
@@ -70,14 +74,22 @@ class Run(NamedTuple):
     mount_busiest: float | None = None
     nodes_busiest: float | None = None
     foreign_cores: float = 0.0
+    read_kib: float | None = None
+    busiest_node_loop_us: float | None = None
+    mount_busiest_us: float | None = None
+    nodes_busiest_us: float | None = None
+    qemu_us: float | None = None
+    reader_rate: float | None = None
+    reader_p99_ms: float | None = None
+    copier_mib_per_s: float | None = None
 
 
 @dataclass(slots=True)
 class ProcessorTime:
-    """What the mount has used, or all nodes together."""
+    """What the mount has used, or all nodes together, or all QEMUs."""
 
     all_s: float = 0.0
-    loops_s: float = 0.0
+    loops_s: dict[int, float] = field(default_factory=dict)
     threads_s: dict[int, float] = field(default_factory=dict)
 
     @contextmanager
@@ -91,7 +103,7 @@ class ProcessorTime:
             used_s = after_s - threads_before_s.get(thread, 0)
             self.threads_s[thread] = self.threads_s.get(thread, 0) + used_s
             if has_loop and thread == pid:
-                self.loops_s += used_s
+                self.loops_s[thread] = self.threads_s[thread]
 
     @property
     def busiest_s(self) -> float:
@@ -109,20 +121,24 @@ class Tally:
         calls: "mount" or "nodes" -> function -> calls.
         counted_s: for how long they were counted, which includes fio's start and end.
         counted: the processes that made them.
+        reader_latencies, copied_mib: of the other loads of a mixed job. They are not `requests`.
     """
 
     counts_calls: bool = False
     requests: int = 0
     elapsed_s: float = 0.0
     latencies: dict[str, Counter[int]] = field(default_factory=dict)
-    machine: Counters = field(default_factory=lambda: Counters(0, 0, 0, 0))
+    machine: Counters = field(default_factory=lambda: Counters(0, 0, 0, 0, 0))
     syscalls: int = 0
     mount: ProcessorTime = field(default_factory=ProcessorTime)
     nodes: ProcessorTime = field(default_factory=ProcessorTime)
+    qemu: ProcessorTime = field(default_factory=ProcessorTime)
     foreign_s: float = 0.0
     calls: dict[str, Counter[str]] = field(default_factory=dict)
     counted_s: float = 0.0
     counted: Sequence[ManagedProcess] = ()
+    reader_latencies: Counter[int] = field(default_factory=Counter)
+    copied_mib: float = 0.0
 
     def add_fio(self, report: dict[str, Any]) -> None:
         """Add a job of fio's `json+` output."""
@@ -175,6 +191,7 @@ class Tally:
     def run(self) -> Run:
         """Return the rate, the slowest kind's p99 (a commit waits in its fsync), and the costs."""
         flushes, written = self.machine.flushes, self.machine.written_bytes
+        read, reader = self.machine.read_bytes, self.reader_latencies
         return Run(
             self.requests / self.elapsed_s,
             max(_p99(bins) for bins in self.latencies.values() if bins) / 1e6,
@@ -183,15 +200,26 @@ class Tally:
             self.machine.steal,
             self.syscalls / self.requests,
             1e6 * (self.mount.all_s + self.nodes.all_s) / self.requests,
-            # None stands for a part that this system lacks.
-            mount_us=1e6 * self.mount.all_s / self.requests or None,
-            nodes_us=1e6 * self.nodes.all_s / self.requests or None,
-            mount_loop_us=1e6 * self.mount.loops_s / self.requests or None,
-            nodes_loop_us=1e6 * self.nodes.loops_s / self.requests or None,
+            mount_us=self._us_each(self.mount.all_s),
+            nodes_us=self._us_each(self.nodes.all_s),
+            mount_loop_us=self._us_each(sum(self.mount.loops_s.values())),
+            nodes_loop_us=self._us_each(sum(self.nodes.loops_s.values())),
             mount_busiest=self.mount.busiest_s / self.elapsed_s or None,
             nodes_busiest=self.nodes.busiest_s / self.elapsed_s or None,
             foreign_cores=self.foreign_s / self.elapsed_s,
+            read_kib=None if read is None else read / 1024 / self.requests,
+            busiest_node_loop_us=self._us_each(max(self.nodes.loops_s.values(), default=0)),
+            mount_busiest_us=self._us_each(self.mount.busiest_s),
+            nodes_busiest_us=self._us_each(self.nodes.busiest_s),
+            qemu_us=self._us_each(self.qemu.all_s),
+            reader_rate=reader.total() / self.elapsed_s or None,
+            reader_p99_ms=_p99(reader) / 1e6 if reader else None,
+            copier_mib_per_s=self.copied_mib / self.elapsed_s or None,
         )
+
+    def _us_each(self, used_s: float) -> float | None:
+        """Return the time for each request. None stands for a part that this system lacks."""
+        return 1e6 * used_s / self.requests or None
 
     def calls_per_request(self, idle: Tally) -> dict[str, Any]:
         """Return the calls of Python functions, their parts, and those of C functions.

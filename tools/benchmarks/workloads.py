@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -44,6 +45,18 @@ assert key_exchange.host_id
 key_exchange.host_id = lambda: ""
 """
 """Has a program encrypt as if all others were on other hosts."""
+SERIAL_WRITES = """
+import types
+from sheepfs.mount import protocol
+assert "OpenFlag" in protocol.amend_open.__code__.co_names
+protocol.OpenFlag = types.SimpleNamespace(
+    **protocol.OpenFlag.__members__ | {"PARALLEL_DIRECT_WRITES": 0}
+)
+"""
+"""Has the kernel lock a file for each write, as one without FOPEN_PARALLEL_DIRECT_WRITES does.
+
+Source: Linux, fuse_direct_write_iter in fs/fuse/file.c.
+"""
 _THEN_RUN = """
 import runpy, sys
 del sys.argv[:3]
@@ -62,6 +75,10 @@ class Testbed(LocalCluster):
 
     runs_python = True
     """Its processes can count their Python calls."""
+    aio = "threads"
+    """QEMU's mode."""
+    has_serial_writes = False
+    """Its mounts run with `SERIAL_WRITES`."""
 
     def __init__(
         self,
@@ -89,6 +106,8 @@ class Testbed(LocalCluster):
         patches = debian_limits.PRELUDE
         if name == "mount2":
             patches += _WITHOUT_LOCAL_READS
+        if self.has_serial_writes and name.startswith("mount"):
+            patches += SERIAL_WRITES
         if self.always_encrypts(name):
             patches += _ENCRYPTING
         return [sys.executable, "-c", call_counter.PRELUDE + patches + _THEN_RUN]
@@ -126,7 +145,7 @@ class Testbed(LocalCluster):
 
     def blockdev(self, path: Path) -> str:
         """Return the options by which QEMU reaches a disk."""
-        return f"driver=file,aio=threads,filename={str(path).replace(',', ',,')}"
+        return f"driver=file,aio={self.aio},filename={str(path).replace(',', ',,')}"
 
     def detach_all(self) -> None:
         """Release the disks, and with them what the mounts keep for them."""
@@ -232,6 +251,12 @@ class Testbed(LocalCluster):
         """Take a snapshot of a disk."""
         self.sheepctl("vdi", "snapshot", path.name, "--tag", f"t{next(self._numbers)}")
 
+    def clone(self, template: Path, paths: Sequence[Path]) -> None:
+        """Make clones of one snapshot of a disk."""
+        self.sheepctl("vdi", "snapshot", template.name, "--tag", "base")
+        for path in paths:
+            self.sheepctl("vdi", "clone", f"{template.name}@base", path.name)
+
     def overlaid(self) -> Path:
         """Return a disk that was written a little everywhere since its last snapshot."""
         return self.write_each_object(self.snapshotted())
@@ -288,6 +313,10 @@ class LocalFiles(Testbed):
 
     def snapshot(self, path: Path) -> None:
         pass
+
+    def clone(self, template: Path, paths: Sequence[Path]) -> None:
+        for path in paths:
+            shutil.copyfile(template, path)
 
 
 def data_bytes(size_bytes: int, spread_bytes: int) -> int:

@@ -86,3 +86,16 @@ def test_every_job_tells_the_time_of_the_mount_and_the_nodes(tmp_path):
     for job in jobs:
         assert job["mount_us"] + (job["nodes_us"] or 0) == pytest.approx(job["processor_us"])
     assert list(tmp_path.iterdir()) == []
+
+
+@in_soak
+def test_the_ceiling_profile_tells_the_time_of_the_busiest_loop(tmp_path):
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    line = "--profile ceiling --size 4M --turns 1 --runtime 0.05 --attempts 1 --no-calls"
+    arguments = bench_workloads.parse(bench_workloads.build_parser(), line.split())
+    results = bench_workloads.measure(arguments, tmp_path)
+    assert "| sequential 1 MiB reads, not local" in bench_workloads.table(results)
+    commits = results["jobs"][0]
+    assert commits["nodes_loop_us"] / 3 <= commits["busiest_node_loop_us"]
+    assert commits["busiest_node_loop_us"] <= commits["nodes_busiest_us"] < commits["nodes_us"]

@@ -16,6 +16,15 @@ def test_the_ratio_is_that_of_the_processor_times_within_each_turn():
 
 
 @in_soak
+def test_a_rebuild_runs_with_encryption(tmp_path):
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    line = "--size 16M --turns 1 --only rebuild --encrypted"
+    [job] = measure(build_parser().parse_args(line.split()), tmp_path)["jobs"]
+    assert job["mb_per_s"] > 0
+
+
+@in_soak
 def test_every_job_runs(tmp_path):
     if reason := missing_for_mount():
         pytest.skip(reason)

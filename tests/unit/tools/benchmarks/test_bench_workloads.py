@@ -27,6 +27,7 @@ def test_counters_are_the_kernels_fields():
     after = parse(" ".join(map(str, range(1, 18))), "cpu  11 1 1 61 1 1 1 31 9 9\ncpu0 …")
     counted = after.since(before)
     assert (counted.flushes, counted.written_bytes, counted.steal) == (15, 6 * 512, 0.3)
+    assert counted.read_bytes == 2 * 512
     assert parse("", "cpu" + " 1" * 10).since(before).flushes is None
 
 
