@@ -38,8 +38,14 @@ REMOTE_READS = replace(_READS.remote(), is_in_mean=False)
 """Runs only if --only names it."""
 CEILING_JOBS = (
     *JOBS,
+    # A lower depth would use readahead, whose pages the eviction drops before they are read.
     VmJob(
-        "stream-reads", "sequential 1 MiB reads", Operation.READ, 1024, 1, is_sequential=True
+        "stream-reads",
+        "sequential 1 MiB reads, depth 4",
+        Operation.READ,
+        1024,
+        4,
+        is_sequential=True,
     ).remote(),
 )
 

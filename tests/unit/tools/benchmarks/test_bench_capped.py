@@ -95,7 +95,7 @@ def test_the_ceiling_profile_tells_the_time_of_the_busiest_loop(tmp_path):
     line = "--profile ceiling --size 4M --turns 1 --runtime 0.05 --attempts 1 --no-calls"
     arguments = bench_workloads.parse(bench_workloads.build_parser(), line.split())
     results = bench_workloads.measure(arguments, tmp_path)
-    assert "| sequential 1 MiB reads, not local" in bench_workloads.table(results)
+    assert "| sequential 1 MiB reads, depth 4, not local" in bench_workloads.table(results)
     commits = results["jobs"][0]
     assert commits["nodes_loop_us"] / 3 <= commits["busiest_node_loop_us"]
     assert commits["busiest_node_loop_us"] <= commits["nodes_busiest_us"] < commits["nodes_us"]
