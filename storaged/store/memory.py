@@ -33,12 +33,21 @@ def most_cache_bytes(root: Path = Path("/")) -> int:
     """
     if setting := os.environ.get(INDEX_CACHE):
         return index_cache_bytes(setting)
-    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    shares = [_MOST_BYTES, host_bytes * _HOST_SHARE]
+    return int(min(_MOST_BYTES, *(limit * share for limit, share in _limits(root))))
+
+
+def usable_bytes(root: Path = Path("/")) -> int:
+    """Return the most memory that this process could use, with its part of the page cache."""
+    return min(limit for limit, _ in _limits(root))
+
+
+def _limits(root: Path) -> list[tuple[int, float]]:
+    """Return the host's memory and each limit on it, in bytes, with the index cache's share."""
+    limits = [(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), _HOST_SHARE)]
     for file, share in _limit_files(root):
         with suppress(OSError, ValueError):  # Without a limit, the file is absent or says "max".
-            shares.append(int(file.read_text()) * share)
-    return int(min(shares))
+            limits.append((int(file.read_text()), share))
+    return limits
 
 
 def _limit_files(root: Path) -> Iterator[tuple[Path, float]]:

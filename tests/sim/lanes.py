@@ -232,7 +232,7 @@ def _mount_lanes(seen: Counter[str]) -> _Patches:
 
 
 def _node_read_lanes(world: World, seen: Counter[str]) -> _Patches:
-    def open_ring() -> SimRing:
+    def open_ring(remembered_reads: int) -> SimRing:
         """The third node has no io_uring, so that reading in threads stays tested."""
         if HOST.get().name == "n3":
             raise OSError(errno.ENOSYS, "this host has no io_uring")

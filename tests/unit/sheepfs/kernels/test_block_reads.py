@@ -18,13 +18,14 @@ from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels import block_reads
 from sheepfs.kernels.block_reads import MOST_ROWS, ROW, read_blocks
+from unit.sheepfs.replication.page_cache import bytes_from_disk, evict
 
 CONTENT = random.Random(0).randbytes(200 * BLOCK_SIZE + 100)
 
 
-def new_ring() -> Any:
+def new_ring(remembered_reads: int = 0) -> Any:
     try:
-        return kernels.compiled("block_reads").Ring()
+        return kernels.compiled("block_reads").Ring(remembered_reads)
     except OSError as error:
         pytest.skip(f"not applicable: io_uring is not available: {error}")
 
@@ -49,6 +50,22 @@ def random_row(rng: random.Random, fd: int) -> bytes:
     return ROW.pack(rng.choice([fd] * 18 + [-1, 1 << 30]), offset, checksum ^ wrong)
 
 
+def run_of(fd: int, first: int, count: int) -> bytes:
+    offsets = range(first * BLOCK_SIZE, (first + count) * BLOCK_SIZE, BLOCK_SIZE)
+    return b"".join(
+        ROW.pack(fd, at, xxh3_64_intdigest(CONTENT[at : at + BLOCK_SIZE])) for at in offsets
+    )
+
+
+def random_rows(rng: random.Random, fd: int, count: int) -> bytes:
+    """Return single rows, and runs that may pass the end of the file."""
+    rows = b""
+    while len(rows) < count * ROW.size:
+        is_run = rng.random() < 0.2
+        rows += run_of(fd, rng.randrange(200), rng.randrange(40)) if is_run else random_row(rng, fd)
+    return rows[: count * ROW.size]
+
+
 def good_blocks(out: bytearray, mask: int) -> dict[int, bytearray]:
     return {i: out[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in range(64) if mask >> i & 1}
 
@@ -63,14 +80,14 @@ def wait_for(ring: Any, ended: dict[Any, int], count: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_the_ring_agrees_with_its_twin(fd: int, seed: int) -> None:
-    rng, ring = random.Random(seed), new_ring()
+    rng, ring = random.Random(seed), new_ring([0, 1, 1000][seed % 3])
     started: list[tuple[bytes, bytearray, dict[int, bytearray]]] = []
     ended: dict[int, int] = {}
     for _ in range(40):
         if rng.random() < 0.5:
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         count = rng.choice([0, 1, MOST_ROWS, rng.randrange(MOST_ROWS)])
-        rows = b"".join(random_row(rng, fd) for _ in range(count))
+        rows = random_rows(rng, fd, count)
         out = bytearray(count * BLOCK_SIZE)
         if (early := ring.start(rows, out, len(started))) is not None:
             started.append((rows, out, good_blocks(out, early)))
@@ -85,15 +102,72 @@ def test_the_ring_agrees_with_its_twin(fd: int, seed: int) -> None:
         out.clear()  # Only a buffer that was released can be resized.
 
 
-def test_each_block_of_a_run_is_judged_alone(fd: int) -> None:
+@pytest.mark.parametrize("remembered_reads", [0, 1000])
+def test_each_block_of_a_run_is_judged_alone(fd: int, remembered_reads: int) -> None:
     """The run has a damaged block and a skipped one, and passes the end of the file."""
     offsets = range(140 * BLOCK_SIZE, 204 * BLOCK_SIZE, BLOCK_SIZE)
     rows = [ROW.pack(fd, at, xxh3_64_intdigest(CONTENT[at : at + BLOCK_SIZE])) for at in offsets]
     rows[3], rows[40] = ROW.pack(fd, offsets[3], 1), ROW.pack(-1, offsets[40], 0)
-    ring, out = new_ring(), bytearray(MOST_ROWS * BLOCK_SIZE)
+    ring, out = new_ring(remembered_reads), bytearray(MOST_ROWS * BLOCK_SIZE)
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     ring.start(b"".join(rows), out, "run")
     wait_for(ring, ended := dict(ring.collect()), 1)
     assert ended == {"run": 2**60 - 1 - 2**3 - 2**40}
+
+
+def blocks_from_drive(ring: Any, fd: int, first: int, count: int) -> int:
+    """Read a run, check its bytes, and return how many of its blocks the drive had to give."""
+    before, out = bytes_from_disk(), bytearray(count * BLOCK_SIZE)
+    ring.start(run_of(fd, first, count), out, "run")
+    wait_for(ring, ended := dict(ring.collect()), 1)
+    assert ended == {"run": 2**count - 1}
+    assert out == CONTENT[first * BLOCK_SIZE : (first + count) * BLOCK_SIZE]
+    return (bytes_from_disk() - before) // BLOCK_SIZE
+
+
+@pytest.mark.parametrize(
+    ("remembered_reads", "count", "expected"),
+    [(1000, 16, [16, 16, 0]), (1000, 64, [64, 64, 0]), (1000, 1, [1, 0, 0]), (0, 16, [16, 0, 0])],
+)
+def test_a_cold_run_enters_the_page_cache_at_its_second_read(
+    fd, tmp_path, remembered_reads, count, expected
+):
+    ring = new_ring(remembered_reads)
+    evict(tmp_path / "object")
+    assert [blocks_from_drive(ring, fd, 5, count) for _ in expected] == expected
+
+
+def test_a_cached_run_comes_from_memory_at_its_first_read(fd):
+    assert blocks_from_drive(new_ring(1000), fd, 5, 16) == 0
+
+
+def test_a_cold_run_has_the_writes_that_are_only_in_the_page_cache(fd, tmp_path):
+    offset = 7 * BLOCK_SIZE
+    os.pwrite(fd, bytes(BLOCK_SIZE), offset)
+    os.fsync(fd)
+    evict(tmp_path / "object")
+    os.pwrite(fd, CONTENT[offset : offset + BLOCK_SIZE], offset)
+    blocks_from_drive(new_ring(1000), fd, 5, 16)
+
+
+def test_cold_runs_keep_no_buffer_and_no_descriptor(fd, tmp_path):
+    ring = new_ring(100_000)
+    descriptors = len(os.listdir("/proc/self/fd"))
+    evict(tmp_path / "object")
+    # Were the buffers used up, a run would fill the cache for the next one, which overlaps it.
+    assert {blocks_from_drive(ring, fd, first, 16) for first in range(150)} == {16}
+    assert len(os.listdir("/proc/self/fd")) == descriptors
+
+
+def test_more_cold_runs_than_buffers_are_read_at_once(fd, tmp_path):
+    ring, ended = new_ring(100_000), {}
+    evict(tmp_path / "object")
+    for first in range(8):
+        rows = b"".join(run_of(fd, first + 12 * number, 4) for number in range(16))
+        assert ring.start(rows, bytearray(MOST_ROWS * BLOCK_SIZE), first) is not None
+    ended.update(ring.collect())
+    wait_for(ring, ended, 8)
+    assert set(ended.values()) == {2**MOST_ROWS - 1}
 
 
 def test_adjacent_blocks_take_one_place_in_the_ring() -> None:

@@ -60,7 +60,7 @@ OLD, NEW = b"o" * BLOCK_SIZE, b"n" * BLOCK_SIZE
 class Ring:
     """Reads its blocks only when it is not held, as a slow drive would."""
 
-    def __init__(self):
+    def __init__(self, remembered_reads):
         self.bell, self.started, self.is_held = os.eventfd(0, os.EFD_NONBLOCK), [], False
 
     def __del__(self):

@@ -79,7 +79,8 @@ def test_an_empty_file_is_refused_and_closed(path: Path) -> None:
     assert path not in [link.resolve() for link in Path("/proc/self/fd").iterdir()]
 
 
-def test_the_mounts_service_may_ask_what_is_cached() -> None:
+@pytest.mark.parametrize("program", ["mount", "storaged"])
+def test_the_service_may_ask_what_is_cached(program: str) -> None:
     """None of systemd's groups of system calls has mincore."""
-    unit = (REPOSITORY / "systemd/sheepfs-mount@.service").read_text()
+    unit = (REPOSITORY / f"systemd/sheepfs-{program}@.service").read_text()
     assert "mincore" in unit.split("\nSystemCallFilter=")[1].splitlines()[0].split()

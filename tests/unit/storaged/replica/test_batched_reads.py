@@ -240,7 +240,7 @@ def test_cached_reads_do_not_hide_a_hung_disk(
 ) -> None:
     descriptors = [os.eventfd(0) for _ in range(3)]
     unused = iter(descriptors)
-    monkeypatch.setattr(batched_reads, "_Ring", lambda: ring(next(unused)))
+    monkeypatch.setattr(batched_reads, "_Ring", lambda _: ring(next(unused)))
 
     async def main() -> None:
         async with written(tmp_path) as (cluster, mount):

@@ -19,7 +19,7 @@ def test_a_batch_in_the_ring_keeps_its_blocks_and_later_ones_see_memory(tmp_path
     descriptors, started = [], []
 
     class Ring(batched.HungRing):
-        def __init__(self):
+        def __init__(self, remembered_reads):
             descriptors.append(os.eventfd(0))
             super().__init__(descriptors[-1])
 
