@@ -13,7 +13,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-enum { MOST_PARTS = 64, NO_FAILURE = -1 };
+enum { MOST_PARTS = 64, NO_FAILURE = -1, MOST_LOW_WATER = 512 << 10 };
 
 typedef struct Part {
     struct Part *next;
@@ -109,6 +109,14 @@ static void wait_for_socket(const Queue *queue) {
     epoll_ctl(queue->pool->epoll, EPOLL_CTL_MOD, queue->fd, &event);
 }
 
+/* Lets a receiving socket count as ready only once it has so many bytes. Otherwise each packet of a
+ * large frame would wake a thread. Called with the pool's lock. */
+static void set_low_water(const Queue *queue, size_t size) {
+    if (!queue->pool->receives || queue->is_closed) return;
+    int mark = (int)Py_MAX(1, Py_MIN(size, (size_t)MOST_LOW_WATER));
+    setsockopt(queue->fd, SOL_SOCKET, SO_RCVLOWAT, &mark, sizeof mark);
+}
+
 /* `resolve` and `move_bytes` are entered and left with the pool's lock, and give it up meanwhile.
  * They return NO_FAILURE, or the argument for `on_failure`. */
 
@@ -168,6 +176,7 @@ static int move_bytes(Queue *queue) {
     pthread_mutex_unlock(&queue->socket_lock);
     pthread_mutex_lock(&queue->pool->lock);
     if (moved >= 0) advance(queue, (size_t)moved);
+    set_low_water(queue, queue->parts.size); /* So the event loop gets the socket back without a mark. */
     return failure;
 }
 
@@ -232,7 +241,7 @@ static PyObject *pool_work(Pool *pool, PyObject *unused) {
 
 /* -- Queue ------------------------------------------------------------------------------------ */
 
-static PyObject *queue_collect(Queue *queue, PyObject *unused) {
+static PyObject *collect(Queue *queue) {
     if (queue->is_closed) return PyLong_FromLong(0);
     pthread_mutex_lock(&queue->pool->lock);
     Part *done = queue->parts.first, *end = queue->current;
@@ -243,20 +252,29 @@ static PyObject *queue_collect(Queue *queue, PyObject *unused) {
     return PyLong_FromSize_t(left);
 }
 
+static PyObject *queue_collect(Queue *queue, PyObject *unused) {
+    pthread_mutex_lock(&queue->pool->lock);
+    /* Have a thread take what has arrived, so that the next call shows a slow peer's progress. */
+    if (queue->parts.size) set_low_water(queue, 1);
+    pthread_mutex_unlock(&queue->pool->lock);
+    return collect(queue);
+}
+
 static PyObject *queue_put(Queue *queue, PyObject *parts) {
     Chain added;
-    if (queue->is_closed || !PyTuple_Size(parts)) return queue_collect(queue, NULL);
+    if (queue->is_closed || !PyTuple_Size(parts)) return collect(queue);
     if (make_chain(&added, parts, queue->pool->receives) < 0) return NULL;
     pthread_mutex_lock(&queue->pool->lock);
     *(queue->parts.last ? &queue->parts.last->next : &queue->parts.first) = added.first;
     queue->parts.last = added.last;
     queue->parts.size += added.size;
     if (!queue->current) queue->current = added.first;
+    set_low_water(queue, queue->parts.size);
     int was_idle = queue->state == IDLE;
     if (was_idle) queue->state = WAITING;
     pthread_mutex_unlock(&queue->pool->lock);
     if (was_idle) wait_for_socket(queue); /* Outside the lock, which the woken thread needs. */
-    return queue_collect(queue, NULL);
+    return collect(queue);
 }
 
 static PyObject *queue_close(Queue *queue, PyObject *unused) {

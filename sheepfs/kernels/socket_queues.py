@@ -73,7 +73,8 @@ class Queue:
     def collect(self) -> int:
         """Let go of the parts that have moved, and return how many bytes are left.
 
-        If that is 0, the owner may use the socket itself until the next `put`.
+        If that is 0, the owner may use the socket itself until the next `put`. The compiled threads
+        receive in long steps, so a few bytes that have arrived may count only in the next call.
         """
         return 0 if self._is_closed else self._left_bytes
 

@@ -6,6 +6,7 @@ import threading
 import weakref
 from contextlib import asynccontextmanager, closing, suppress
 from functools import wraps
+from itertools import pairwise
 
 import pytest
 import trio
@@ -14,7 +15,7 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import MAX_FRAME, MAX_PAYLOAD, Op, encode
 from sheepfs.identity.sealing import PayloadKey, Seal
 from sheepfs.kernels import socket_queues
-from sheepfs.net import socket_threads
+from sheepfs.net import connection, socket_threads
 from sheepfs.net.connection import Connection
 from sheepfs.net.transport import TCP, TcpTransport
 from sheepfs.runtime import buffers, poller
@@ -57,9 +58,9 @@ async def connected(is_sealed=False):
             nursery.cancel_scope.cancel()
 
 
-async def write(connection):
+async def write(end):
     with suppress(OSError, trio.ClosedResourceError):
-        await connection.run_writer()
+        await end.run_writer()
 
 
 async def until(condition):
@@ -151,6 +152,24 @@ async def test_half_a_frame_counts_as_an_answer_until_the_peer_closes():
         with pytest.raises(ProtocolError, match="in the middle of a frame"):
             await far.receive(never)
         assert far.is_over
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+@with_poller
+async def test_a_frame_in_uneven_pieces_and_a_small_one_arrive(is_watched, monkeypatch):
+    """Threads wait for many bytes at once, but must neither hide nor miss a few."""
+    monkeypatch.setattr(connection, "_PROGRESS_S", 0.002 if is_watched else 3600)
+    frame, sizes = encode(0, Op.WRITE, 1, DATA[:MIB]) + DATA[:MIB], []
+    async with connected() as (near, far, nursery):
+        nursery.start_soon(far.receive, lambda header, payload: sizes.append(len(payload)))
+        for start, end in pairwise([0, 1000, 1001, MIB * 3 // 4, MIB, len(frame) - 1, len(frame)]):
+            near.send_frame(frame[start:end])
+            await until(lambda: not near.queued_bytes)
+            if is_watched:
+                await until(lambda end=end: far.received_bytes == end)
+        await until(lambda: sizes)
+        near.send(Op.WRITE, 2, b"small")
+        await until(lambda: sizes == [MIB, 5])
 
 
 @with_poller
