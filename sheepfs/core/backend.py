@@ -167,6 +167,9 @@ class OpenVolume(Protocol):
                 a flush makes it durable.
         """
 
+    def grow_at_once(self, size: int) -> bool:
+        """Do `resize` with `is_write` if that needs no wait; return whether it is done."""
+
     async def seek_data(self, offset: int) -> int | None:
         """Return the first offset >= `offset` that may hold data; None if none before the end."""
 

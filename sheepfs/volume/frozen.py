@@ -123,6 +123,10 @@ class FrozenVolume:
         """Leave it to `punch`, which refuses."""
         return False
 
+    def grow_at_once(self, size: int) -> bool:
+        """Leave it to `resize`, which refuses."""
+        return False
+
     async def punch(self, offset: int, length: int) -> None:
         """Refuse. Raises ReadOnlyError."""
         await self.attach()

@@ -65,6 +65,11 @@ class QuotaReservation:
                 if not await self._is_limited():
                     self._free_until = self._live.size + MOST_AHEAD_BYTES
 
+    @property
+    def may_apply(self) -> bool:
+        """Whether a quota applied when last asked, or the answer has yet to come."""
+        return not self._free_until
+
     def admits_write(self, end: int) -> bool:
         """Return whether a write may grow the disk to `end` bytes without `reserve_for_write`."""
         if self._is_exempt_write(end):

@@ -2,6 +2,9 @@
 
 Always holds:
 - While etcd is unreachable a flush waits; it does not fail (I10).
+- After a flush, the size in etcd is the exact one, or the end of the last object if `grow` has
+  rounded it up. So it covers every flushed write (I1), and implies the same objects.
+Source: docs/internals/data-path.md.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ class LiveRecord:
         space: the data in the objects that the map names.
         modified: each change sets it to `time.time()`. It is 0 once that change has been noticed.
         waits: what waits for etcd, and why; empty if nothing does.
+        may_round_up: returns whether zeros at the file's end would do no harm after a crash.
     """
 
     def __init__(
@@ -67,6 +71,7 @@ class LiveRecord:
         self._replicator = replicator
         self._unstored = unstored
         self.waits = ""
+        self.may_round_up: Callable[[], bool] = lambda: False
         self._hurried_at = math.inf
         self.modified = 0.0
         self._stamps = Stamps(attachment)
@@ -84,6 +89,7 @@ class LiveRecord:
     def take(self, record: VdiRecord) -> None:
         """Begin with what a record says."""
         self.size = record.size
+        self._is_rounded_up = False
         self.space = UsedSpace(record.allocated)
         if record.maps and not record.allocated:
             self._counted = -1  # Earlier releases stored 0 for some disks with data.
@@ -96,8 +102,10 @@ class LiveRecord:
         return min(self.space.size_bytes, object_count(self.size) * OBJECT_SIZE)
 
     def grow(self, size: int) -> None:
-        """Raise the size to at least `size` bytes."""
-        self.resize(max(self.size, size))
+        """Raise the size to at least `size` bytes, as a write does."""
+        if size > self.size:
+            self.resize(size)
+            self._is_rounded_up = self.may_round_up()
 
     def resize(self, size: int) -> None:
         """Set the size in bytes.
@@ -105,6 +113,7 @@ class LiveRecord:
         It is journaled even if etcd has that size, since the journal may hold another one.
         """
         self.size = self._unstored.size = size
+        self._is_rounded_up = False
 
     def current(self, *, durable: bool) -> VdiRecord:
         """Return the current record. `durable`: the last flush made all map objects durable."""
@@ -138,10 +147,14 @@ class LiveRecord:
 
     # -- saving -----------------------------------------------------------------------------
 
+    def _size_to_save(self) -> int:
+        """If it is rounded up, only one growth for each object needs etcd."""
+        return object_count(self.size) * OBJECT_SIZE if self._is_rounded_up else self.size
+
     def is_saved(self) -> bool:
         """Whether etcd has what must be there when a flush returns."""
         stored = self._attachment.record
-        is_same = self.size == stored.size and self._map.existing == stored.maps
+        is_same = self._size_to_save() == stored.size and self._map.existing == stored.maps
         return is_same and not self._is_unsure
 
     async def save_if_changed(self) -> None:
@@ -179,7 +192,8 @@ class LiveRecord:
         """Keep the size in etcd; if they are `durable`, also which map objects there are."""
         async with self._saving:
             if not self._is_over:
-                record = self.current(durable=durable)
+                exact = self.current(durable=durable)
+                record = dataclasses.replace(exact, size=self._size_to_save())
                 self._is_unsure = True
                 await self._attacher.save(self._attachment, record)
                 self._is_unsure = False

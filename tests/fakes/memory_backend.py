@@ -294,6 +294,9 @@ class MemoryVolume:
     def punch_if_empty(self, offset: int, length: int) -> bool:
         return False
 
+    def grow_at_once(self, size: int) -> bool:
+        return False
+
     async def punch(self, offset: int, length: int) -> None:
         await self.attach()
         await self._stall()

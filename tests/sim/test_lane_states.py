@@ -120,6 +120,7 @@ class MountSide:
             "VdiMap._dirty": {0},
             "VdiMap.existing": held.map.existing + 2,
             "LiveRecord.size": held.live.size + BLOCK,
+            "LiveRecord._is_rounded_up": True,
             "LiveRecord._is_unsure": True,
             "FirstWrites.pending": {1: None},
             "WriteBack._waiting": [None],
@@ -239,7 +240,7 @@ def test_leases_are_refused_as_the_verdicts_say():
             mount = SimMount(world, "a")
             await mount.start()
             try:
-                await mount.call(lambda cluster: cluster.catalog.vdis.create(DISK, 8 * MIB, 1))
+                await mount.call(lambda cluster: cluster.catalog.vdis.create(DISK, 7 * MIB, 1))
                 file = await mount.open(DISK)
                 await file.lock()
                 for letter in b"a", b"b":
