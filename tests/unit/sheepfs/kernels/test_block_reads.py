@@ -4,8 +4,10 @@ import os
 import random
 import select
 import sys
+import threading
 from array import array
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -168,6 +170,27 @@ def test_more_cold_runs_than_buffers_are_read_at_once(fd, tmp_path):
     ended.update(ring.collect())
     wait_for(ring, ended, 8)
     assert set(ended.values()) == {2**MOST_ROWS - 1}
+
+
+@pytest.mark.timeout(10)
+def test_other_threads_run_while_opening_a_cold_file_blocks(tmp_path):
+    """The watchdog is such a thread (I12). Opening a FIFO blocks until it has a writer."""
+    ring, path, is_done = new_ring(1000), tmp_path / "fifo", threading.Event()
+    os.mkfifo(path)
+
+    def unblock():
+        while not is_done.wait(0.001):
+            with suppress(OSError):  # There is no reader yet.
+                os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK))
+
+    fd, thread = os.open(path, os.O_PATH), threading.Thread(target=unblock)
+    thread.start()
+    try:
+        assert ring.start(run_of(fd, 0, 16), bytearray(16 * BLOCK_SIZE), "run") == 0
+    finally:
+        is_done.set()
+        thread.join()
+        os.close(fd)
 
 
 def test_adjacent_blocks_take_one_place_in_the_ring() -> None:
