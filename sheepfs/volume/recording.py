@@ -52,7 +52,8 @@ class LiveRecord:
         space: the data in the objects that the map names.
         modified: each change sets it to `time.time()`. It is 0 once that change has been noticed.
         waits: what waits for etcd, and why; empty if nothing does.
-        may_round_up: returns whether zeros at the file's end would do no harm after a crash.
+        may_round_up: gets the sizes before and after each growth, and returns whether zeros at the
+            file's end would do no harm after a crash.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class LiveRecord:
         self._replicator = replicator
         self._unstored = unstored
         self.waits = ""
-        self.may_round_up: Callable[[], bool] = lambda: False
+        self.may_round_up: Callable[[int, int], bool] = lambda old_size, size: False
         self._hurried_at = math.inf
         self.modified = 0.0
         self._stamps = Stamps(attachment)
@@ -103,9 +104,9 @@ class LiveRecord:
 
     def grow(self, size: int) -> None:
         """Raise the size to at least `size` bytes, as a write does."""
-        if size > self.size:
+        if size > (old_size := self.size):
             self.resize(size)
-            self._is_rounded_up = self.may_round_up()
+            self._is_rounded_up = self.may_round_up(old_size, size)
 
     def resize(self, size: int) -> None:
         """Set the size in bytes.

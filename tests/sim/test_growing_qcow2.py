@@ -94,11 +94,25 @@ def test_all_other_sizes_are_saved_exactly():
             await add_cluster(file, CLUSTER)
             assert await saved_size(tool, name) == 2 * CLUSTER, name
 
-        for size in 3 * CLUSTER, CLUSTER:
+        for size in 4 * CLUSTER, CLUSTER:
+            # After a resize, the first growth has the header read again.
+            await add_cluster(unlimited, await unlimited.size())
             await add_cluster(unlimited, await unlimited.size())
             assert await saved_size(tool) == OBJECT_SIZE
             await tool.resize(unlimited.vdi, size)
             assert await saved_size(tool) == size
+
+    on_two_hosts(story)
+
+
+def test_a_file_that_is_rewritten_in_another_format_keeps_its_footer_at_the_end():
+    async def story(a, b, tool):
+        file = await running_vm(a, tool)
+        await add_cluster(file, CLUSTER)
+        await tool.resize(file.vdi, 0)
+        await commit(file, b"v")
+        await add_cluster(file, CLUSTER)
+        assert await saved_size(tool) == 2 * CLUSTER
 
     on_two_hosts(story)
 
