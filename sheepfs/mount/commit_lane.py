@@ -27,7 +27,7 @@ from sheepfs.net.link import Link
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.sending import Sender
 from sheepfs.runtime.poller import Poller
-from sheepfs.runtime.scheduler import LATE_FLUSH_NS, REQUEST_COST, SMALL_COST, Party
+from sheepfs.runtime.scheduler import REQUEST_COST, SMALL_COST, Party
 from sheepfs.runtime.tasks import until_tick
 from sheepfs.volume.write_back import CONTENDED_AHEAD_COST, MOST_AHEAD
 
@@ -151,11 +151,11 @@ class CommitLane:
             self.give_up(commit)
         return replies
 
-    def late_flushes(self) -> Iterator[tuple[int, Party]]:
-        """See `Scheduler.late_flushes`."""
-        late_ns = monotonic_ns() - LATE_FLUSH_NS
+    def pending_flushes(self, least_age_ns: int) -> Iterator[tuple[int, Party]]:
+        """See `Scheduler.lane_flushes`."""
+        latest_ns = monotonic_ns() - least_age_ns
         for commit in self.shared.flights:
-            if commit.began_ns > late_ns:
+            if commit.began_ns > latest_ns:
                 return
             if handle := self._files.get(commit.fh):
                 yield commit.began_ns, handle.node.lanes.party

@@ -78,7 +78,7 @@ class ReadLane:
         self._adopted: dict[int, tuple[Link | None, Handle, Turn]] = {}
         """The flights that have outlasted a run."""
         self.commits = CommitLane(poller, files, requests, self._links)
-        requests.scheduler.late_flushes = self.commits.late_flushes
+        requests.scheduler.lane_flushes = self.commits.pending_flushes
         self.switch = LaneSwitch(poller, self._run, self._forget_sources)
 
     def read_into(self, buffer: memoryview) -> None:

@@ -245,12 +245,14 @@ class Lane:
         None: the party has yet to be ranked, or a request waits for the end of its turns.
         """
         scheduler, party = self.scheduler, self.party
-        if self.waiting or party not in scheduler.active or (party.gives_way and scheduler.is_full):
+        if self.waiting or party not in scheduler.active:
+            return None
+        if scheduler.is_full and not scheduler.fresh.keys().isdisjoint(self.turns):
             return None
         window = WIDE_WINDOW
         if party.gives_way:
             now, share = scheduler.now(), min(self.window(), SHARED_WINDOW / len(scheduler.active))
-            is_open = scheduler.shared_room_at(self, now) <= now
+            is_open = not scheduler.is_full and scheduler.shared_room_at(self, now) <= now
             window = max(SMALL_COST, int(share) if is_open else 0)
         return window - self.in_flight
 
@@ -348,15 +350,15 @@ class Scheduler:
         """The turns in the shared window, and when each began; the oldest first."""
         self.is_full = False
         """A lane waits for the shared window, so new requests may not take what becomes free."""
-        self.late_flushes: Callable[[], Iterable[tuple[int, Party]]] = tuple
-        """The commit lane sets it. It returns that lane's flushes that are older than
-        `LATE_FLUSH_NS`, the oldest first: when each began, and its disk."""
+        self.lane_flushes: Callable[[int], Iterable[tuple[int, Party]]] = lambda least_age_ns: ()
+        """The commit lane sets it. It returns that lane's flushes that are at least so many
+        nanoseconds old, the oldest first: when each began, and its disk."""
         self._backlogged: dict[Lane, None] = {}
         self._released: list[tuple[Lane, int]] = []
         self._paused_until = self._may_pause_at = -inf
         self._paused_from, self._served_at = -inf, self.now()
         self._late_flush_ns = -1
-        """When the last of the `late_flushes` began that has got a pause. Each gets only one."""
+        """When the last of the `lane_flushes` began that has caused a pause. None causes two."""
         self._is_paused_for_lane = False
         self._quiet_use = 0.0
         """A disk that has used less is quiet, and one that has used more pauses for its flushes."""
@@ -459,17 +461,24 @@ class Scheduler:
         """
         if now < self._may_pause_at or not self._may_pause(now):
             return
-        for began_ns, party in self.late_flushes():
+        for began_ns, party in self.lane_flushes(LATE_FLUSH_NS):
             if began_ns > self._late_flush_ns and party.used < self._quiet_use:
                 self._late_flush_ns, self._is_paused_for_lane = began_ns, True
                 self._begin_pause(now)
                 return
 
     def _end_pause_for_lane(self, now: float) -> None:
-        """End such a pause if its time is up, or if its flush has left the lane in any way."""
+        """End such a pause if its time is up, or once the lane has no quiet disk's flush.
+
+        Later flushes keep it going. Otherwise many disks that commit all the time would each
+        get only one commit for each turn of a busy disk.
+        """
         if not self._is_paused_for_lane:
             return
-        is_pending = any(began_ns == self._late_flush_ns for began_ns, _ in self.late_flushes())
+        is_pending = any(
+            began_ns >= self._late_flush_ns and party.used < self._quiet_use
+            for began_ns, party in self.lane_flushes(0)
+        )
         if not is_pending or now >= self._paused_until:
             paused_s = min(now - self._paused_from, LONGEST_PAUSE_S)
             self._is_paused_for_lane, self._paused_until = False, -inf

@@ -16,7 +16,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import Header, Op
 from sheepfs.kernels.node_commits import NodeLease, Shared, StoreLease
-from sheepfs.runtime.scheduler import LATE_FLUSH_NS, Party
+from sheepfs.runtime.scheduler import Party
 from storaged.net.client import Client
 from storaged.replica.replica import Replica
 from storaged.store.fast_path import Lender
@@ -40,7 +40,7 @@ class CommitLane:
         self.lease: StoreLease | None = None
         self.shared = Shared(self, lender.bell, replica.store.fast.has_room, [], [], [])
         lender.share_flushes(self.shared.flushes, self._answer_flushes)
-        replica.pacer.scheduler.late_flushes = self._late_flushes
+        replica.pacer.scheduler.lane_flushes = self._pending_flushes
 
     def lease_node(self) -> NodeLease | None:
         """See `node_commits.Side`."""
@@ -83,11 +83,11 @@ class CommitLane:
         if self._lender.go_on():
             self._replica.durability.append_soon()
 
-    def _late_flushes(self) -> Iterator[tuple[int, Party]]:
-        """See `Scheduler.late_flushes`."""
-        late_ns = perf_counter_ns() - LATE_FLUSH_NS
+    def _pending_flushes(self, least_age_ns: int) -> Iterator[tuple[int, Party]]:
+        """See `Scheduler.lane_flushes`."""
+        latest_ns = perf_counter_ns() - least_age_ns
         for _, _, _, _, began_ns, client, vdi in self.shared.flushes:
-            if began_ns > late_ns:
+            if began_ns > latest_ns:
                 return
             if not client.connection.closed:
                 yield began_ns, client.queues.change_queue(vdi).party

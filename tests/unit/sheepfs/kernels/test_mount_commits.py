@@ -216,7 +216,7 @@ async def test_a_busy_disk_pauses_while_a_commit_is_late_however_that_ends(new_r
     for end in CommitRig.accept_all, refuse_the_flush, *map(DURING_A_COMMIT.get, endings):
         with new_rig("C") as rig:
             busy = scheduler.Lane(rig.node.lanes.writes.scheduler, scheduler.Party())
-            busy.scheduler.late_flushes = rig.lane.late_flushes
+            busy.scheduler.lane_flushes = rig.lane.pending_flushes
             busy.charge(scheduler.WIDE_WINDOW)
             rig.write(0, BLOCK)
             scheduler.Turn(busy, scheduler.SMALL_COST + 1)

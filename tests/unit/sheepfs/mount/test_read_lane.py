@@ -40,6 +40,7 @@ from sheepfs.runtime.scheduler import (
     Lane,
     Party,
     Scheduler,
+    Turn,
 )
 from sheepfs.volume import read_lease
 from sheepfs.volume.throttle import Throttle
@@ -541,6 +542,20 @@ async def test_a_busy_disk_gets_little_room_and_a_quiet_one_keeps_its_own(nurser
     assert busy.room() == SMALL_COST
     busy.wait(1, lambda: None)
     assert (busy.room(), quiet.room()) == (None, WIDE_WINDOW)
+
+
+async def test_small_reads_keep_the_lane_while_a_copy_waits_for_room(nursery, autojump_clock):
+    scheduler = Scheduler(nursery)
+    copier, reader, quiet = (Lane(scheduler, Party()) for _ in range(3))
+    for lane, cost in (copier, 1 << 30), (reader, 1 << 25), (quiet, 1):
+        lane.charge(cost)
+    scheduler.pause_for_flush(quiet.party, print)
+    copier.submit(NARROW_WINDOW, Turn.end)
+    await trio.testing.wait_all_tasks_blocked()
+    assert scheduler.is_full
+    assert reader.room() == SMALL_COST
+    Turn(reader, 2 * SMALL_COST)
+    assert reader.room() is None, "only Python can give that room back to the copy"
 
 
 def test_a_lane_that_carries_nothing_is_turned_off(monkeypatch):

@@ -38,7 +38,7 @@ class Host:
         self.nursery, self.scheduler = nursery, Scheduler(nursery)
         self.free_at, self.served = defaultdict(float), defaultdict(int)
         self.late, self._began_ns = {}, count()
-        self.scheduler.late_flushes = self.late.items
+        self.scheduler.lane_flushes = lambda least_age_ns: self.late.items()
 
     def lane(self):
         return Lane(self.scheduler, Party())
@@ -206,6 +206,22 @@ async def test_a_late_flush_in_the_commit_lane_gets_one_pause(
         assert await wait_s() == pytest.approx(pause_s, abs=LOOK_EVERY_S)
         await trio.sleep(LONGEST_PAUSE_S)
         assert await wait_s() == 0
+
+
+@pytest.mark.parametrize(("flushes", "pause_s"), [(3, 0.012), (20, LONGEST_PAUSE_S)])
+async def test_flushes_that_overlap_share_one_pause(host, autojump_clock, flushes, pause_s):
+    busy, quiet, started = host.lane(), host.lane(), []
+    busy.submit(MIB, Turn.end)
+    quiet.submit(SMALL, Turn.end)
+    began, done = trio.current_time(), host.late_flush(quiet.party)
+    busy.submit(MIB, lambda _: started.append(trio.current_time() - began))
+    for left in reversed(range(flushes)):
+        await trio.sleep(0.004)
+        done(0)
+        if left:
+            done = host.late_flush(quiet.party)
+    await trio.sleep(LONGEST_PAUSE_S)
+    assert started == [pytest.approx(pause_s, abs=1.1 * LOOK_EVERY_S)]
 
 
 async def test_a_late_event_loop_starts_work_between_two_pauses(host, autojump_clock):
