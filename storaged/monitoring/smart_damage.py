@@ -3,7 +3,7 @@
 A drive's own verdict is not enough: many still say PASSED with thousands of bad sectors.
 
 Source: the fields are from smartmontools (src/ataprint.cpp, src/nvmeprint.cpp, src/scsiprint.cpp
-and drivedb/drivedb.h). docs/reference/nodes.md gives the reasons for the limits.
+and drivedb/drivedb.h). docs/reference/drives.md gives the reasons for the limits.
 """
 
 from __future__ import annotations
