@@ -3,6 +3,7 @@
 Always holds: UnreachableError, and only that, stands for a failure that a retry may cure.
 
 Source: Amazon's list of S3 error codes, and the codes that MinIO, Ceph and SeaweedFS add.
+Garage's words are from `check_quotas` in its src/api/s3/put.rs.
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ _BY_CODE: dict[str, _Explained] = {
 }
 # Amazon has no code for it, so each server has its own, with any status from 400 to 507.
 _FULL_WORDS = re.compile(r"quota.?exceeded|storage.?full|insufficient.?(storage|capacity)", re.I)
+# Garage and Backblaze B2 answer AccessDenied, and give the reason only in words. B2 also has caps
+# on downloads and requests, which no pruning cures.
+_FULL_MESSAGE = re.compile(r"(size|object) quota is reached|storage cap exceeded", re.I)
 _MESSAGE_LENGTH = 200
 
 
@@ -53,7 +57,7 @@ def refusal(status: int, code: str, message: str, region: str) -> _Explained:
         status: HTTP's; 0 for one object's error in the reply to a batch.
         region: the bucket's, if the reply names it.
     """
-    if status == 507 or _FULL_WORDS.search(code) or "storage cap exceeded" in message:
+    if status == 507 or _FULL_WORDS.search(code) or _FULL_MESSAGE.search(message):
         kind, reason = _FULL
     elif code in _BY_CODE:
         kind, reason = _BY_CODE[code]
