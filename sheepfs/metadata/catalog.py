@@ -92,9 +92,10 @@ class Catalog:
             await refuse_half_done(self.store, self.keys)
             raise UsageError(
                 f"there is no cluster called {self.keys.cluster_name!r} in this etcd. "
-                "If etcd has lost its data, restore it before you start any storage daemon: see "
-                "docs/operation/runbooks/lost-etcd.md. Otherwise check the name, or create a new "
-                "cluster by starting its first storage daemon (sheepfs-storaged DATA_DIR)"
+                "If you have none yet, create it with `sheepctl cluster init`, or try "
+                "`sheepctl quickstart`. If it runs elsewhere, set SHEEPFS_ETCD, as quickstart's "
+                "`export` line does, and check the name. If it was in this etcd, restore that "
+                "before you start any storage daemon: see docs/operation/runbooks/lost-etcd.md"
             )
         return found
 
