@@ -37,6 +37,7 @@ from sheepfs.admin.backup.targets.store import Bucket, DeniedError
 from sheepfs.admin.base.client import Client
 from sheepfs.admin.base.records import SnapshotInfo
 from sheepfs.metadata.vm_sets import VmSet, is_state_disk
+from sheepfs.runtime.units import format_size
 
 FEW_POINTS = 1000
 """In a target with no more points, each run that stores data also frees space."""
@@ -199,6 +200,8 @@ class Upkeep:
                     spared=await pruning.disks_to_spare(self._client),
                     arriving=self._arriving(),
                 )  # fmt: skip
+                if done.retained:
+                    self._note_retained(done.retained)
                 if done.locked_until:
                     return min(IDLE_CHECK_S, (done.locked_until - time.time()) / 10)
         except DeniedError:
@@ -216,6 +219,13 @@ class Upkeep:
             with suppress(DeniedError, target_clock.ClockError):
                 await pruning.prune(self._repository, retention.Keep(), abandoned_after_s=math.inf)
         return 0
+
+    def _note_retained(self, size_bytes: int) -> None:
+        """Nobody may have chosen versions: Backblaze B2 keeps them in every bucket."""
+        self._outcome.notes.append(
+            f"{self._schedule.backup} keeps {format_size(size_bytes)} in old versions, which only"
+            " a lifecycle rule of the bucket frees"
+        )
 
     def _note_denied(self) -> None:
         target = self._schedule.backup

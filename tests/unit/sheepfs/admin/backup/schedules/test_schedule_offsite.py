@@ -2,7 +2,7 @@
 
 import time
 from contextlib import asynccontextmanager, contextmanager
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -106,6 +106,17 @@ async def test_the_base_of_the_next_backup_outlives_an_outage_of_the_target(clie
         last = await running.run_now(client, "s")
         assert await tags(client) == [last.tag]
         assert len(engine.calls) == 2
+
+
+@simulated
+async def test_a_run_tells_that_pruning_has_left_old_versions(client, two):
+    done = Mock(retained=3 << 30, locked_until=None)
+    with fake_engine(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pruning, "prune", AsyncMock(return_value=done))
+        await add(client, every_s=NEVER, backup="offsite", keep=Keep(last=1))
+        run = await running.run_now(client, "s")
+    assert not run.errors
+    assert "offsite keeps 3 GiB in old versions" in run.note
 
 
 @simulated
