@@ -36,6 +36,14 @@ libvirt treats disks as shared between hosts only on file systems that it knows;
 one host writes the others read, whatever the disk's cache mode. systemd treats it as a network file
 system, and unmounts it before the network goes down. Source: libvirt src/util/virfile.c.
 """
+CONTAINER_OPTIONS = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined"
+"""What Docker and Podman need for a mount. Their default profiles of AppArmor deny every one."""
+_NOT_ALLOWED = f". This system does not allow mounts; a container needs {CONTAINER_OPTIONS}"
+_FUSERMOUNT_NOT_ALLOWED = (
+    "mount failed: Operation not permitted",
+    "mount failed: Permission denied",
+)
+_SYSCTLS = Path("/proc/sys/fs/fuse")
 FUSERMOUNT_TIMEOUT_S = 10.0
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV = 1, 2, 4
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
@@ -153,7 +161,27 @@ def mount(
             mountpoint, source, subtype, allow_other=allow_other, read_only=read_only
         )
     os.set_blocking(device, False)
+    warn_of_request_timeouts()
     return device
+
+
+def warn_of_request_timeouts() -> None:
+    """Log each setting by which the kernel aborts a new mount that leaves a request waiting.
+
+    A mount cannot opt out: it can only ask for another limit, and never exceed the maximum.
+    Source: Linux's fs/fuse/inode.c, `init_server_timeout`.
+    """
+    for name in ("default_request_timeout", "max_request_timeout"):
+        try:
+            limit_s = int((_SYSCTLS / name).read_text())
+        except OSError:
+            continue  # Older kernels wait for ever.
+        if limit_s:
+            log.warning(
+                "fs.fuse.%s is %d: if a request waits for that many seconds, as in an outage, the"
+                " kernel ends this mount and all its disks. Set it to 0, and mount again",
+                name, limit_s,
+            )  # fmt: skip
 
 
 def _mount_as_root(mountpoint: str, source: str, subtype: str, *, read_only: bool) -> int:
@@ -175,7 +203,8 @@ def _mount_as_root(mountpoint: str, source: str, subtype: str, *, read_only: boo
     ):
         code = ctypes.get_errno()
         os.close(device)
-        raise MountError(f"cannot mount {mountpoint}: {os.strerror(code)}")
+        advice = _NOT_ALLOWED if code in (errno.EPERM, errno.EACCES) else ""
+        raise MountError(f"cannot mount {mountpoint}: {os.strerror(code)}{advice}")
     return device
 
 
@@ -213,7 +242,8 @@ def _mount_as_user(
         with theirs:
             why = _run_fusermount("-o", ",".join(options), "--", mountpoint, commfd=theirs.fileno())
         if why:
-            raise MountError(f"cannot mount {mountpoint}: {why}")
+            advice = _NOT_ALLOWED if why.endswith(_FUSERMOUNT_NOT_ALLOWED) else ""
+            raise MountError(f"cannot mount {mountpoint}: {why}{advice}")
         _, ancillary, _, _ = ours.recvmsg(1, socket.CMSG_SPACE(array.array("i").itemsize))
     descriptors = array.array("i")
     for level, kind, data in ancillary:
