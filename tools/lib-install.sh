@@ -66,11 +66,28 @@ describe_packages() {
     done
 }
 
+# The oldest versions that serve. etcd 3.3 lacks options and requests that sheepfs uses.
+declare -A oldest=([python3-venv]=3.11 [etcd-server]=3.4)
+
+# refuse_old_packages PACKAGE...: end if what apt offers would be of no use.
+refuse_old_packages() {
+    local package offered
+    for package in "$@"; do
+        [ -n "${oldest[$package]-}" ] || continue
+        offered=$(apt-cache show --no-all-versions "$package" 2>/dev/null | sed -n 's/^Version: //p') || true
+        if [ -n "$offered" ] && dpkg --compare-versions "$offered" lt "${oldest[$package]}"; then
+            die "apt has only $package $offered, so nothing was installed. Get ${oldest[$package]} or later" \
+                "in another way, or use Debian 12 or 13"
+        fi
+    done
+}
+
 # apt_install PACKAGE...: install packages; --no-install-recommends keeps it small.
 apt_install() {
     has_apt || die "there is no apt here. Install these, then try again:$(describe_packages "$@")"
     say "Installing with apt: $*"
     apt_update
+    refuse_old_packages "$@"
     mkdir -p "$cache_dir"
     as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq -y --no-install-recommends \
         -o APT::Sandbox::User=root install "$@" >"$cache_dir/apt.log" 2>&1 || {
@@ -109,6 +126,10 @@ install_missing() {
 }
 
 want_runtime() {
+    # No package makes this Python newer. Without apt, it is named among all that is missing.
+    if has_apt && has_command "$system_python" && ! is_usable_python "$system_python"; then
+        die "$system_python is $("$system_python" --version 2>&1). Needs ${purpose[python3-venv]}"
+    fi
     want python3-venv has_python
     want etcd-server has_command etcd
     if [ -e /dev/fuse ] || has_apt; then

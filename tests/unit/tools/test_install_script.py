@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from harness.paths import REPOSITORY
+from harness.prerequisites import needs
 
 TOOLS = REPOSITORY / "tools"
 
@@ -48,3 +49,25 @@ def test_with_apt_it_is_installed(quickstart, tmp_path):
 @pytest.mark.parametrize("option", ["--help", "--stop"])
 def test_help_and_stop_need_no_installation(quickstart, option):
     assert quickstart(option, python="/no/python").returncode == 0
+
+
+def test_an_ordinary_user_installs_through_sudo(quickstart, tmp_path):
+    scripts = {"id": "echo 1000", "apt-get": "", "sudo": 'echo sudo "$@"; exit 1'}
+    quickstart(python="/no/python", scripts=scripts)
+    assert (tmp_path / ".cache/apt.log").read_text().startswith("sudo env ")
+
+
+def test_nothing_is_installed_beside_a_python_that_is_too_old(quickstart, tmp_path):
+    scripts = {"id": "echo 0", "apt-get": "", "old": "echo Python 3.10.12; exit 1"}
+    assert "3.10.12. Needs Python 3.11" in quickstart(python="old", scripts=scripts).stderr
+    assert not (tmp_path / ".cache/apt.log").exists()
+
+
+@needs("dpkg")
+def test_nothing_is_installed_if_the_etcd_of_apt_is_too_old(quickstart, tmp_path):
+    for name in ("dpkg", "sed"):
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+    offer = '[ "$3" = etcd-server ] && echo Version: 3.3.25+dfsg-7 || echo Version: 3.11.2-1'
+    scripts = {"id": "echo 0", "apt-get": "", "apt-cache": offer}
+    assert "only etcd-server 3.3.25" in quickstart(python="/no/python", scripts=scripts).stderr
+    assert not (tmp_path / ".cache/apt.log").exists()
