@@ -9,6 +9,7 @@ from sheepctl.output import answer
 from sheepctl.terminal import Terminal, machine_of, where_of
 from sheepfs import __version__
 from sheephost.procedures import restart
+from sheephost.system import running_programs
 
 
 async def host_restart(arguments: Namespace) -> int:
@@ -24,4 +25,11 @@ async def host_restart(arguments: Namespace) -> int:
         lines = [f"would restart {unit}" for unit in done.units] or [nothing]
         return answer(arguments, content, *lines)
     said = f"Restarted {', '.join(done.units)}." if done.units else nothing
-    return answer(arguments, {**content, "notes": done.notes}, said, *done.notes)
+    notes = list(done.notes)
+    if mounts := running_programs.mounts_with_outdated_keepers(machine):
+        notes.append(
+            f"The keeper of {', '.join(mounts)} still uses a replaced library, so needrestart goes"
+            " on listing the mount. A keeper only holds its mount open, and the next reboot"
+            " renews it."
+        )
+    return answer(arguments, {**content, "notes": notes}, said, *notes)

@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
@@ -67,6 +68,32 @@ def is_outdated(machine: Machine, program: Program) -> bool:
     """
     pids = program.pid, *filter(None, _workers_of(machine, program.unit).values())
     return any(_runs_replaced_code(machine, program.unit, pid) for pid in pids)
+
+
+def mounts_with_outdated_keepers(machine: Machine) -> list[str]:
+    """Return the paths of the mounts whose keepers use a library that has been replaced.
+
+    No restart renews a keeper. But needrestart looks at every process of a unit, and so goes on
+    listing the mount.
+    """
+    paths = {connection: path for path, connection in machine.disk_mounts().items()}
+    found = []
+    for process in machine.proc.glob("[0-9]*"):
+        with suppress(OSError):  # It has ended, or is another user's.
+            if (path := paths.get(_kept_connection(process))) and _uses_deleted_code(process):
+                found.append(path)
+    return sorted(found)
+
+
+def _kept_connection(process: Path) -> str:
+    """Return the connection that `keeper.start` gave a process; empty if it is no keeper."""
+    # Not the command lines of all: reading that of a VM could wait for its hung disk.
+    if not (process / "comm").read_bytes().startswith(b"python"):
+        return ""
+    match os.fsdecode((process / "cmdline").read_bytes()).split("\0"):
+        case [_, _, script, connection, *_] if script.endswith("keeper.py"):
+            return connection
+    return ""
 
 
 def lagging_worker(machine: Machine, program: Program) -> str:
