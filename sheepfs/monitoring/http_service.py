@@ -22,6 +22,7 @@ from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import message
 from sheepfs.monitoring.logs import log_to_stderr
 from sheepfs.net.transport import TCP
+from sheepfs.runtime.extras import install_command
 from sheepfs.runtime.service import argument_type, find_cluster, find_identity, notify
 from sheepfs.runtime.tasks import plain_errors
 
@@ -88,7 +89,10 @@ def find_endpoint(args: argparse.Namespace) -> Endpoint:
 def demand(extra: str, *modules: str) -> None:
     """Raise UsageError unless the modules of a package extra are installed."""
     if lacking := [name for name in modules if not find_spec(name)]:
-        raise UsageError(f"{', '.join(lacking)} not installed: pip install 'sheepfs[{extra}]'")
+        raise UsageError(
+            f"the extra [{extra}] is not installed ({', '.join(lacking)}):"
+            f" run {install_command(lacking)}"
+        )
 
 
 async def serve(

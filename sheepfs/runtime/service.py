@@ -28,6 +28,7 @@ from sheepfs.runtime.host_settings import (
     files_of_unit,
     read_file,
 )
+from sheepfs.runtime.output_encoding import tolerate_missing_characters
 
 DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
@@ -64,6 +65,7 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
     after everything was closed.
     """
     try:
+        tolerate_missing_characters()
         apply_host_settings()
         code: object = main() or 0
     except SystemExit as error:

@@ -72,6 +72,16 @@ def test_the_etcd_of_another_cluster_is_not_taken_for_its_own(tmp_path):
 
 
 @in_soak
+@needs("etcd")
+def test_etcd_is_recognized_in_a_folder_whose_name_is_not_utf_8(tmp_path):
+    cluster = LocalCluster(tmp_path / os.fsdecode(b"gr\xfc\xdf \xe2\x80 \xc3\xa4"), node_count=0)
+    try:
+        cluster.start()
+    finally:
+        cluster.destroy()
+
+
+@in_soak
 def test_ctrl_c_stops_everything(quickstart: Quickstart) -> None:
     script = subprocess.Popen(
         quickstart.argv(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -137,6 +147,18 @@ run()"""
         assert "vm1" in cluster.sheepctl("vdi", "list").stdout
     finally:
         LocalCluster(tmp_path / ".sheepfs").destroy()
+
+
+@in_soak
+@needs("setpriv")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root has the capability to give up")
+def test_where_mounts_are_not_allowed_it_says_what_is_missing(quickstart: Quickstart) -> None:
+    as_in_a_container = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"]
+    line = [*as_in_a_container, *quickstart.argv("--detach")]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 1
+    assert "--cap-add SYS_ADMIN" in done.stderr
+    quickstart.assert_nothing_left()
 
 
 @needs("etcd", "fusermount3")

@@ -24,6 +24,7 @@ from sheepfs.admin.transfer import file_copy
 from sheepfs.core.names import split_name
 from sheepfs.core.quoting import printable, quoted
 from sheepfs.runtime.feedback import SHOW_PROGRESS
+from sheepfs.runtime.output_encoding import tolerate_missing_characters
 from sheepfs.runtime.service import add_version
 
 _PRESERVE = ("mode", "ownership", "timestamps", "links", "context", "xattr", "all")
@@ -360,6 +361,7 @@ def _terminate(number: int, _frame: object) -> NoReturn:
 
 def main() -> int:
     """Entry point. Exit codes: 0 all copied (or skipped as told), 1 failed, 128 + signal."""
+    tolerate_missing_characters()
     options = parse(sys.argv[1:])
     before = {number: signal.signal(number, _terminate)
               for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}  # fmt: skip

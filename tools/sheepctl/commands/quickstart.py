@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
 import sys
@@ -20,10 +21,13 @@ from sheepctl.quickstart.processes import StartError
 from sheepctl.terminal import machine_of
 from sheepfs.admin.base.mounts import real_path
 from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.mount.mountpoint import CONTAINER_OPTIONS
+from sheepfs.runtime.extras import install_command
 from sheephost.machine.machine import Machine
 
 FIRST_VDI = ("vm1", "20G")
 FUSE_DEVICE = "/dev/fuse"
+OLDEST_ETCD = (3, 4)
 
 
 def _about_disks(mount: Path | None) -> str:
@@ -72,6 +76,15 @@ A sheepfs cluster runs on this machine; {_about_disks(mount)}
   Metrics         curl http://127.0.0.1:{cluster.ports["node1-metrics"]}/metrics
   Break it        kill -9 {cluster.nodes[3].pid}    (a storage daemon; disks go on working)
   Stop            {stop}    (the disks stay in {where})
+{_about_sudo()}"""
+
+
+def _about_sudo() -> str:
+    if os.geteuid() != 0 or os.environ.get("SUDO_UID", "0") == "0":
+        return ""
+    return """
+Under sudo, the disks and the processes belong to root. So type these commands in a
+shell of root (sudo -s). Quickstart itself needs no sudo.
 """
 
 
@@ -175,7 +188,7 @@ def _mount_point(cluster: LocalCluster, wanted: str) -> Path | None:
         print(
             f"quickstart: cannot open {FUSE_DEVICE} ({error.strerror}), so there is no mount.\n"
             "  sheepctl, the APIs and the console work without one. VMs need it: modprobe fuse,\n"
-            "  or give this container --device /dev/fuse --cap-add SYS_ADMIN",
+            f"  or give this container {CONTAINER_OPTIONS}",
             file=sys.stderr,
         )
         return None
@@ -183,6 +196,13 @@ def _mount_point(cluster: LocalCluster, wanted: str) -> Path | None:
     if is_mounted(path) and path not in cluster.mounts:
         raise StartError(f"something else is mounted at {path}: unmount it, or see --mount")
     return path
+
+
+def _version_if_too_old(machine: Machine) -> str:
+    """Return the version of etcd; empty if it will do, or is unknown."""
+    printed = machine.execute(["etcd", "--version"]).stdout
+    found = re.search(r"etcd Version: ((\d+)\.(\d+)\S*)", printed)
+    return found[1] if found and (int(found[2]), int(found[3])) < OLDEST_ETCD else ""
 
 
 def _check_installed(machine: Machine, ebs: bool, console: bool, mounts: bool) -> None:
@@ -197,13 +217,16 @@ def _check_installed(machine: Machine, ebs: bool, console: bool, mounts: bool) -
         if not machine.missing_programs("apt-get"):
             problem += f": run apt-get install {' '.join(wanted.values())}"
         problems.append(problem)
+    if "etcd" not in wanted and (version := _version_if_too_old(machine)):
+        oldest = ".".join(map(str, OLDEST_ETCD))
+        problems.append(f"etcd {version} is too old: put etcd {oldest} or later first in PATH")
     modules = ["hypercorn", "starlette"] if ebs or console else []
     modules += ["botocore"] * ebs + ["jinja2"] * console
     if absent := [module for module in modules if not find_spec(module)]:
         extra = "ebs" if ebs else "console"
         problems.append(
             f"--{extra} needs Python packages that are not installed ({', '.join(absent)}):"
-            f" run {shlex.quote(sys.executable)} -m pip install 'sheepfs[{extra}]'"
+            f" run {install_command(absent)}"
         )
     if problems:
         raise TerminalError("; ".join(problems))

@@ -10,6 +10,7 @@ import ctypes
 import fcntl
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -65,6 +66,12 @@ def direct_opener(context: ssl.SSLContext | None = None) -> urllib.request.Opene
     """Return an opener that ignores `http_proxy`: a proxy cannot reach this host's loopback."""
     secure = urllib.request.HTTPSHandler(context=context)
     return urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
+
+
+def _as_etcd_reports(argument: str) -> str:
+    """Go's JSON reads the bytes as UTF-8 in any locale, and replaces each one that is invalid."""
+    text = os.fsencode(argument).decode(errors="surrogateescape")
+    return re.sub(r"[\udc80-\udcff]", "\ufffd", text)
 
 
 class LocalCluster:
@@ -365,7 +372,8 @@ class LocalCluster:
             url = f"{'https' if self.secure else 'http'}://{self.address('etcd')}"
             opener = direct_opener(context)
             with opener.open(f"{url}/debug/vars", timeout=1) as reply:
-                if f"--data-dir={self.directory / 'etcd'}" not in json.load(reply)["cmdline"]:
+                ours = _as_etcd_reports(f"--data-dir={self.directory / 'etcd'}")
+                if ours not in json.load(reply)["cmdline"]:
                     return False
             with opener.open(f"{url}/health", timeout=1) as reply:
                 return b"true" in reply.read()

@@ -68,5 +68,23 @@ def test_a_mount_of_others_is_not_taken_for_its_own(cluster, monkeypatch, tmp_pa
 
 def test_a_missing_package_is_named_with_the_option_that_needs_it(machine, monkeypatch):
     monkeypatch.setattr(quickstart, "find_spec", lambda module: module != "jinja2")
-    with pytest.raises(TerminalError, match=r"--console needs .*\(jinja2\).*sheepfs\[console\]"):
+    with pytest.raises(TerminalError, match=r"--console needs .*\(jinja2\).*install.* 'jinja2>="):
         quickstart._check_installed(machine, ebs=False, console=True, mounts=False)
+
+
+def test_who_starts_it_with_sudo_is_told_that_all_is_roots(tmp_path, monkeypatch):
+    cluster = LocalCluster(tmp_path)
+    cluster.ports["node1-metrics"] = 1
+    monkeypatch.setattr(quickstart.os, "geteuid", lambda: 0)
+    monkeypatch.delenv("SUDO_UID", raising=False)
+    assert "sudo -s" not in quickstart.next_steps(cluster, None, detached=False)
+    monkeypatch.setenv("SUDO_UID", "1000")
+    assert "sudo -s" in quickstart.next_steps(cluster, None, detached=False)
+
+
+def test_an_etcd_that_is_too_old_is_named(machine):
+    machine.answers["etcd --version"] = "etcd Version: 3.10.0\nGit SHA: 1"
+    quickstart._check_installed(machine, ebs=False, console=False, mounts=False)
+    machine.answers["etcd --version"] = "etcd Version: 3.3.15\nGit SHA: 1"
+    with pytest.raises(TerminalError, match=r"etcd 3\.3\.15 is too old"):
+        quickstart._check_installed(machine, ebs=False, console=False, mounts=False)
