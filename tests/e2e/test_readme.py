@@ -1,0 +1,111 @@
+"""The README's first commands, as an ordinary user types them.
+
+The user's sudo is a stand-in, with which the commands would fail: where all packages are installed,
+nothing needs it. `tests/unit/tools/test_install_script.py` has the host that lacks some.
+"""
+
+import os
+import re
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from e2e.mounted_cluster import missing_for_mount
+from e2e.quickstart_script import REPOSITORY
+from e2e.soak import slow
+from e2e.test_manual_output import EXAMPLE, matches
+from fakes.waiting import DEADLINE_S
+from harness.prerequisites import needs
+from sheepctl.quickstart.local_cluster import START_S, LocalCluster, is_mounted, unmount_lazily
+from sheepctl.quickstart.processes import wait_for
+
+NOBODY = 65534
+FIRST_PART = (REPOSITORY / "README.md").read_text().partition("\n## What it does\n")[0]
+
+
+class User:
+    """Somebody who is not root, in a folder of their own that has the checkout's `tools`."""
+
+    def __init__(self, home):
+        self.home, self.settings = home, "true"
+        (home / "tools").symlink_to(REPOSITORY / "tools")
+        (home / "sudo").write_text('#!/bin/sh\necho "$*" >>"$HOME/sudo-calls"; exit 1\n')
+        (home / "sudo").chmod(0o755)
+        env = {"HOME": str(home), "PATH": f"{home}:/usr/local/bin:/usr/bin:/bin"}
+        self._how = {"cwd": home, "env": env, "text": True, "stderr": subprocess.STDOUT}
+        if os.geteuid() == 0:
+            os.chown(home, NOBODY, NOBODY)
+            self._how |= {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+
+    def start(self, line, output):
+        return subprocess.Popen(["bash", "-c", f"exec {line}"], stdout=output, **self._how)
+
+    def attempt(self, line):
+        words = ["bash", "-c", f"{self.settings}\n{line}"]
+        return subprocess.run(words, stdout=subprocess.PIPE, timeout=START_S, **self._how)
+
+    def type(self, line):
+        done = self.attempt(line)
+        assert done.returncode == 0, f"{line}: {done.stdout}"
+        return done.stdout
+
+
+@pytest.fixture
+def user():
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    # Not in tmp_path, which other users cannot reach.
+    with tempfile.TemporaryDirectory() as folder:
+        user = User(Path(folder))
+        if user.attempt(f"test -x '{REPOSITORY}/.venv/bin/python' -a -w /dev/fuse").returncode:
+            pytest.skip("an ordinary user cannot use the checkout's .venv, or /dev/fuse")
+        yield user
+        if is_mounted(user.home / "vdis"):
+            unmount_lazily(user.home / "vdis")
+        LocalCluster(user.home / ".sheepfs").destroy()
+
+
+def type_the_main_job(user, mount, boot, clone):
+    """Quickstart's cluster stands in for a real one, and a folder of the user for /mnt/vdis."""
+    user.type("mkdir vdis")
+    paused = "-S -display none -nic none -monitor stdio <<<quit"
+    for line in (mount, f"{boot} {paused}", clone, "fusermount3 -u /mnt/vdis"):
+        user.type(line.replace("/mnt/vdis", str(user.home / "vdis")))
+    assert "vm2.raw" in user.type("sheepctl vdi list")
+
+
+def type_the_example(user, pid):
+    *steps, (status, health) = EXAMPLE.findall(FIRST_PART)
+    for command, shown in steps:
+        printed = user.type(command.replace("PID", pid))
+        assert matches(shown, printed), f"{command}: {printed}"
+    # The status follows the death of a daemon with a delay.
+    wait_for(lambda: matches(health, user.attempt(status).stdout), DEADLINE_S, "the status")
+
+
+@slow
+@needs("qemu-io", "qemu-system-x86_64")
+def test_an_ordinary_user_can_type_the_first_part(user):
+    quickstart, _, *main_job = re.findall(r"^ {4}(\S.*)", FIRST_PART, re.MULTILINE)
+    screen = user.home / "first-terminal"
+    with screen.open("w") as output, user.start(quickstart, output) as first:
+        try:
+            wait_for(
+                lambda: "Ctrl-C" in screen.read_text() or first.poll() is not None,
+                START_S,
+                "quickstart's advice",
+            )
+            advice = screen.read_text()
+            assert first.poll() is None, advice
+            (user.settings,) = re.findall(r"export SHEEPFS_ETCD=.*", advice)
+            type_the_main_job(user, *main_job)
+            type_the_example(user, *re.findall(r"Break it +kill -9 (\d+)", advice))
+            first.send_signal(signal.SIGINT)
+            assert first.wait(START_S) == 0, screen.read_text()
+        finally:
+            first.kill()
+    assert not LocalCluster(user.home / ".sheepfs").running()
+    assert not (user.home / "sudo-calls").exists()
