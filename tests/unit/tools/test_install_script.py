@@ -51,18 +51,21 @@ def test_help_and_stop_need_no_installation(quickstart, option):
     assert quickstart(option, python="/no/python").returncode == 0
 
 
+@pytest.mark.slow
 def test_an_ordinary_user_installs_through_sudo(quickstart, tmp_path):
     scripts = {"id": "echo 1000", "apt-get": "", "sudo": 'echo sudo "$@"; exit 1'}
     quickstart(python="/no/python", scripts=scripts)
     assert (tmp_path / ".cache/apt.log").read_text().startswith("sudo env ")
 
 
+@pytest.mark.slow
 def test_nothing_is_installed_beside_a_python_that_is_too_old(quickstart, tmp_path):
     scripts = {"id": "echo 0", "apt-get": "", "old": "echo Python 3.10.12; exit 1"}
     assert "3.10.12. Needs Python 3.11" in quickstart(python="old", scripts=scripts).stderr
     assert not (tmp_path / ".cache/apt.log").exists()
 
 
+@pytest.mark.slow
 @needs("dpkg")
 def test_nothing_is_installed_if_the_etcd_of_apt_is_too_old(quickstart, tmp_path):
     for name in ("dpkg", "sed"):

@@ -108,6 +108,7 @@ async def test_the_base_of_the_next_backup_outlives_an_outage_of_the_target(clie
         assert len(engine.calls) == 2
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_run_tells_that_pruning_has_left_old_versions(client, two):
     done = Mock(retained=3 << 30, locked_until=None)
