@@ -168,7 +168,7 @@ class Turn:
         if lane.in_flight >= NARROW_WINDOW or lane.in_flight >= lane.limit:
             lane.party.note_full_window(lane.scheduler.now())
         if lane.party.gives_way and lane.in_flight > SMALL_COST:
-            lane.scheduler.fresh[self] = lane.scheduler.now()
+            lane.scheduler.fresh[self] = lane.shared_at = lane.scheduler.now()
 
     def end(self, part: int | None = None) -> None:
         """Give back all of its room, or the cost of the `part` of a batch that is done."""
@@ -190,7 +190,7 @@ class Lane:
 
     __slots__ = (
         "in_flight", "least_limit", "limit", "moved_at", "party", "rests_until", "scheduler",
-        "turns", "unready", "waiting",
+        "shared_at", "turns", "unready", "waiting",
     )  # fmt: skip
 
     def __init__(self, scheduler: Scheduler, party: Party) -> None:
@@ -204,6 +204,8 @@ class Lane:
         self.rests_until = -inf
         self.moved_at = -inf
         """While requests wait: when they began to, or when a turn last began or ended."""
+        self.shared_at = -inf
+        """When one of its turns last entered the shared window."""
         self.limit = MEDIUM_WINDOW
         """Caps its window while the party gives way."""
         self.least_limit = 0
@@ -242,16 +244,17 @@ class Lane:
     def room(self) -> int | None:
         """Return the cost that the read lane may add to what is in flight, without asking again.
 
-        None: the party has yet to be ranked, or a request waits for the end of its turns.
+        None: the party has yet to be ranked, or a request waits for room that this lane uses too.
         """
         scheduler, party = self.scheduler, self.party
         if self.waiting or party not in scheduler.active:
             return None
-        if scheduler.is_full and not scheduler.fresh.keys().isdisjoint(self.turns):
-            return None
         window = WIDE_WINDOW
         if party.gives_way:
             now, share = scheduler.now(), min(self.window(), SHARED_WINDOW / len(scheduler.active))
+            # The last read may exceed any room, so large reads would pass the waiting request.
+            if scheduler.is_full and now < self.shared_at + ACTIVE_S:
+                return None
             is_open = not scheduler.is_full and scheduler.shared_room_at(self, now) <= now
             window = max(SMALL_COST, int(share) if is_open else 0)
         return window - self.in_flight

@@ -279,6 +279,31 @@ async def test_flushes_without_end_leave_a_busy_disk_a_third(
     assert host.served[busy] - before >= 0.2 * RATE / 3
 
 
+@pytest.mark.parametrize("readers", [8, 16])
+async def test_large_reads_in_the_read_lane_do_not_starve_a_copy(host, autojump_clock, readers):
+    cost = NARROW_WINDOW // 2
+
+    async def read_forever(lane):
+        while True:
+            if (lane.room() or 0) > 0:  # The read lane's last read may exceed its room.
+                turn = Turn(lane, cost)
+                lane.charge(cost)
+            else:
+                turn = await lane.turn(cost)
+            host.free_at[RATE] = max(host.free_at[RATE], trio.current_time()) + cost / RATE
+            await trio.sleep_until(host.free_at[RATE])
+            turn.end()
+            await trio.sleep(0.0001)
+
+    copy = host.busy(MIB)
+    for _ in range(readers):
+        host.nursery.start_soon(read_forever, host.lane())
+    await host.quiet(0.5)
+    before = host.served[copy]
+    await host.quiet(1)
+    assert host.served[copy] - before >= 0.5 * RATE / (readers + 1)
+
+
 async def test_a_large_piece_of_background_work_leaves_room_for_disks(host, autojump_clock):
     disk, scrub = host.lane(), Lane(host.scheduler, Party(is_background=True))
     for lane in (disk, scrub):
