@@ -81,12 +81,15 @@ def _command(
 ) -> Iterator[str]:
     """Yield the blocks of a command and its subcommands, without the options of its parents."""
     own = _own_actions(parser, inherited)
-    rows = [_row(action) for action in own]
+    is_group = isinstance(parser, CommandParser) and parser.commands
+    # A group's options hold for all its commands, so they are explained in place.
+    only_named = [] if is_group else [action for action in own if _row(action) in common]
     yield f"{'#' * (len(name.split()) + 1)} {name}"
     yield _verbatim(parser.description)
-    yield _table("argument", [row for row in rows if row not in common])
-    if names := [f"`{each.option_strings[-1]}`" for each in own if _row(each) in common]:
-        yield f"[Common options](#common-options): {', '.join(names)}"
+    yield _table("argument", [_row(action) for action in own if action not in only_named])
+    if only_named:
+        names = ", ".join(f"`{action.option_strings[-1]}`" for action in only_named)
+        yield f"[Common options](#common-options): {names}"
     yield _verbatim(parser.epilog)
     if isinstance(parser, CommandParser) and parser.commands:
         yield from _group(parser, {*inherited, *(action.dest for action in own)}, common)
@@ -95,22 +98,21 @@ def _command(
 def _group(
     group: CommandParser, inherited: Collection[str], common: Collection[Row]
 ) -> Iterator[str]:
-    """Yield a group's examples, the links to its commands, and those commands."""
-    yield _verbatim(group.examples)
+    """Yield the links to a group's commands, and those commands."""
     is_program = " " not in group.prog
+    if is_program:
+        yield _verbatim(group.examples)
     for heading, names in group.sections().items():
         if is_program:
             rows = [(_names(group, name), _escape(group.commands[name].summary)) for name in names]
             yield _table(heading, rows)
         else:
-            # Each command's own section follows, and begins with its summary.
+            # Each command's own section follows, with its summary and its examples.
             yield f"{heading.capitalize()}: {', '.join(_names(group, name) for name in names)}"
+    for command in (group.commands[name] for name in group.duplicates()):
+        yield f"`{command.prog}` works like {_link(f'sheepctl {DUPLICATES[command.path]}')}."
     for name in group.advertised():
         yield from _command(group.commands[name].prog, group.commands[name], inherited, common)
-    for name in group.duplicates():
-        command = group.commands[name]
-        yield from _command(command.prog, command, inherited, common)
-        yield f"This is another spelling of {_link(f'sheepctl {DUPLICATES[command.path]}')}."
 
 
 def _names(group: CommandParser, name: str) -> str:
