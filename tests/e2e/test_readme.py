@@ -9,7 +9,9 @@ import re
 import signal
 import subprocess
 import tempfile
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -19,33 +21,63 @@ from e2e.soak import slow
 from e2e.test_manual_output import EXAMPLE, matches
 from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
-from sheepctl.quickstart.local_cluster import START_S, LocalCluster, is_mounted, unmount_lazily
+from harness.scratch import SCRATCH
+from sheepctl.quickstart.local_cluster import START_S, LocalCluster
 from sheepctl.quickstart.processes import wait_for
 
 NOBODY = 65534
 FIRST_PART = (REPOSITORY / "README.md").read_text().partition("\n## What it does\n")[0]
+PYTHON = REPOSITORY / ".venv/bin/python"
+AS_NOBODY = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+READING_ALL = [
+    "--securebits=+no_setuid_fixup",
+    "--inh-caps=+dac_read_search",
+    "--ambient-caps=+dac_read_search",
+]
+"""For a checkout that others cannot reach, such as one in root's home."""
+OPEN_FUSE = """
+mkdir dev
+mount -t tmpfs none dev
+mknod -m 666 dev/fuse c 10 229
+mount --bind dev/fuse /dev/fuse
+echo ready
+exec cat
+"""
+
+
+@contextmanager
+def becoming_nobody(home):
+    """Yield the prefix of a command, by which root runs it as another user.
+
+    It runs in a mount namespace in which everybody may open /dev/fuse, as on a host with udev.
+    """
+    os.chown(home, NOBODY, NOBODY)
+    line = ["unshare", "--mount", "--propagation=private", "sh", "-ec", OPEN_FUSE]
+    with subprocess.Popen(line, cwd=home, stdin=PIPE, stdout=PIPE, text=True) as namespace:
+        assert namespace.stdout.readline() == "ready\n"
+        prefix = ["nsenter", f"--target={namespace.pid}", "--mount", "--wd", *AS_NOBODY]
+        probe = subprocess.run([*prefix, "sh", "-c", 'test -x "$0"', PYTHON], check=False)
+        yield prefix if probe.returncode == 0 else [*prefix, *READING_ALL]
 
 
 class User:
     """Somebody who is not root, in a folder of their own that has the checkout's `tools`."""
 
-    def __init__(self, home):
-        self.home, self.settings = home, "true"
+    def __init__(self, home, prefix):
+        self.home, self.settings, self._prefix = home, "true", prefix
         (home / "tools").symlink_to(REPOSITORY / "tools")
         (home / "sudo").write_text('#!/bin/sh\necho "$*" >>"$HOME/sudo-calls"; exit 1\n')
         (home / "sudo").chmod(0o755)
         env = {"HOME": str(home), "PATH": f"{home}:/usr/local/bin:/usr/bin:/bin"}
         self._how = {"cwd": home, "env": env, "text": True, "stderr": subprocess.STDOUT}
-        if os.geteuid() == 0:
-            os.chown(home, NOBODY, NOBODY)
-            self._how |= {"user": NOBODY, "group": NOBODY, "extra_groups": []}
 
     def start(self, line, output):
-        return subprocess.Popen(["bash", "-c", f"exec {line}"], stdout=output, **self._how)
+        words = [*self._prefix, "bash", "-c", f"exec {line}"]
+        return subprocess.Popen(words, stdout=output, **self._how)
 
     def attempt(self, line):
-        words = ["bash", "-c", f"{self.settings}\n{line}"]
-        return subprocess.run(words, stdout=subprocess.PIPE, timeout=START_S, **self._how)
+        words = [*self._prefix, "bash", "-c", f"{self.settings}\n{line}"]
+        return subprocess.run(words, stdout=PIPE, timeout=START_S, **self._how)
 
     def type(self, line):
         done = self.attempt(line)
@@ -57,15 +89,15 @@ class User:
 def user():
     if reason := missing_for_mount():
         pytest.skip(reason)
-    # Not in tmp_path, which other users cannot reach.
-    with tempfile.TemporaryDirectory() as folder:
-        user = User(Path(folder))
-        if user.attempt(f"test -x '{REPOSITORY}/.venv/bin/python' -a -w /dev/fuse").returncode:
-            pytest.skip("an ordinary user cannot use the checkout's .venv, or /dev/fuse")
+    with ExitStack() as stack:
+        # Not in tmp_path, which other users cannot reach.
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=SCRATCH)))
+        prefix = stack.enter_context(becoming_nobody(home)) if os.geteuid() == 0 else []
+        user = User(home, prefix)
         yield user
-        if is_mounted(user.home / "vdis"):
-            unmount_lazily(user.home / "vdis")
-        LocalCluster(user.home / ".sheepfs").destroy()
+        for mount in ("vdis", "mnt"):
+            user.attempt(f"fusermount3 -uz {mount}")
+        LocalCluster(home / ".sheepfs").destroy()
 
 
 def type_the_main_job(user, mount, boot, clone):
