@@ -60,7 +60,7 @@ async def names(catalog: Catalog) -> list[str]:
 
 
 async def test_missing_cluster_is_a_usage_error_that_says_what_to_do(catalog: Catalog) -> None:
-    with pytest.raises(UsageError, match=r"'test'.*restore it before.*sheepfs-storaged"):
+    with pytest.raises(UsageError, match=r"'test'.*cluster init.*restore that before"):
         await catalog.config()
 
 
