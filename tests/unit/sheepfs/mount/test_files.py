@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.memory_mount import control
 from fakes.mount_process import TIMEOUT_S, MountProcess
 
@@ -342,6 +343,7 @@ def test_qemu_discard_and_write_zeroes_give_space_back(mount: MountProcess) -> N
     assert mount.ok("du", "-k", "discard.raw").split()[0] == str(5 << 10)
 
 
+@slow
 def test_two_thousand_files_are_listed_by_many_at_once(
     unmounted: MountProcess, record_stall
 ) -> None:
