@@ -61,7 +61,7 @@ def new_shares(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> dict[int, 
     taking = {n: room for n, room in rooms.items() if _takes_data(cluster_map.nodes.get(n))}
     average = average_used(taking.values())
     is_needed = any(
-        room.used > NEARLY_FULL and can_relieve(cluster_map, n, taking)
+        _needs_relief(cluster_map.nodes[n], room) and can_relieve(cluster_map, n, taking)
         for n, room in taking.items()
     )
     shares = {}
@@ -106,6 +106,11 @@ def _stands_in(cluster_map: ClusterMap, node: Node, rooms: Mapping[int, Room]) -
     others = [room for n, room in rooms.items() if n not in zone]
     lacks_drive = any(each.state is NodeState.DOWN for each in zone.values())
     return lacks_drive and average_used(others) <= HAS_ROOM
+
+
+def _needs_relief(node: Node, room: Room) -> bool:
+    # A small drive can still count as full when it is no longer `NEARLY_FULL`.
+    return room.used > NEARLY_FULL or (node.is_full and _is_still_full(room))
 
 
 def _is_full(room: Room) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -10,7 +11,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.records import AliveRecord
 from sheepfs.core.room import NEARLY_FULL, Room, writable
 from storaged.leader.decision import Joined, decide
-from storaged.leader.relief import Relief
+from storaged.leader.relief import SETTLED_S, Relief
 
 EMPTY = ClusterMap(0, "c" * 32)
 PGS = 64
@@ -159,3 +160,18 @@ def test_the_fullest_node_tells_how_much_can_be_written() -> None:
     assert writable(two, 2, {**rooms, 4: Room(1000, 10)}) == 20
     assert writable(two, 3, rooms) == 2000 // 3
     assert all(node.state is NodeState.ACTIVE for node in two.nodes.values())
+
+
+@pytest.mark.parametrize("total_mib", [64, 204, 1000, 4000, 100_000, 8_000_000])
+def test_a_node_that_stays_full_goes_on_giving_groups_away(total_mib: int) -> None:
+    """Otherwise it would wait for ever, for room that nobody makes."""
+    cluster_map, total = Disks(6).map, total_mib << 20
+    full = replace(cluster_map.nodes[3], is_full=True, share=0.8)
+    cluster_map = replace(cluster_map, nodes={**cluster_map.nodes, 3: full})
+    for permille in range(700, 1001):
+        rooms = dict.fromkeys(cluster_map.nodes, Room(total, total // 2))
+        rooms[3] = Room(total, total * (1000 - permille) // 1000)
+        relief = Relief()
+        relief.look(cluster_map, {}, 0.0)
+        change = relief.look(cluster_map, rooms, SETTLED_S).get(3, {})
+        assert change.get("is_full") is False or change.get("share", 1) < full.share, permille
