@@ -17,7 +17,6 @@ import socket
 import ssl
 import subprocess
 import sys
-import tempfile
 import urllib.request
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
@@ -103,7 +102,7 @@ class LocalCluster:
         self.node_options: list[str] = []
         self._taken: set[int] = set()
         self._reserved: dict[int, int] = {}
-        """Port -> descriptor of the lock file that reserves it."""
+        """Port -> descriptor of the socket that reserves it."""
         self.ports: dict[str, int] = {}
         self.mounts: dict[Path, ManagedProcess] = {}
         self.ebs = ManagedProcess("ebs", self.run, [])
@@ -169,17 +168,13 @@ class LocalCluster:
         """
         if not port or port in self._reserved:
             return True
-        path = Path(tempfile.gettempdir()) / f"sheepfs-port-{port}"
-        try:
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
-        except OSError:
-            return True  # Another user's file; bind() will show whether the port is free.
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(fd)
-            return False
-        self._reserved[port] = fd
+        with socket.socket(socket.AF_UNIX) as token:
+            try:
+                # An abstract name has the scope of a port: all users of a network namespace.
+                token.bind(f"\0sheepfs-port-{port}")
+            except OSError:
+                return False
+            self._reserved[port] = token.detach()
         return True
 
     def _release_ports(self) -> None:
