@@ -40,8 +40,17 @@ SUBCOMMANDS = (
     "copying",
     "restarts",
     "vms",
+    "large",
 )
-WITH_DEBIANS_LIMITS = ("workloads", "neighbours", "recovery", "copying", "cold", "restarts")
+WITH_DEBIANS_LIMITS = (
+    "workloads",
+    "neighbours",
+    "recovery",
+    "copying",
+    "cold",
+    "restarts",
+    "large",
+)
 """These measure the traffic between the mounts and nodes of a cluster of their own."""
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -55,7 +64,8 @@ EPILOG = (
     " models of store layouts, `tools/bench scale` the control plane of 1,000 simulated nodes,"
     " `tools/bench neighbours` a quiet disk beside a busy one, `tools/bench copying` the"
     " processor time of rebuilds and packing, `tools/bench restarts` the pause of many disks when"
-    " their mount restarts, `tools/bench vms` a scheduled backup of many VMs: see their --help."
+    " their mount restarts, `tools/bench vms` a scheduled backup of many VMs, `tools/bench large`"
+    " the life of a large disk: see their --help."
 )
 
 

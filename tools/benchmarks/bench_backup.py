@@ -14,13 +14,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
 from benchmarks.fio_jobs import MIB
+from benchmarks.machine_counters import peak_mib_until_exit
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.seaweedfs import WEED, S3Server
 from sheepctl.quickstart.local_cluster import LocalCluster
@@ -32,7 +33,6 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.runtime.units import format_size, parse_size
 
-SAMPLE_S = 0.01
 WAIT_S = 60
 
 
@@ -90,20 +90,15 @@ class _Bench:
     def _run(self, *argv: str | Path, written: Path | None = None) -> Cost:
         """Run a program; the time includes the flush of the file that it has written."""
         os.sync()
-        peak_kib, start = 0, time.monotonic()
+        start = time.monotonic()
         with subprocess.Popen(argv, env=self._environment, stdout=subprocess.DEVNULL) as process:
-            while process.poll() is None:
-                # The figure of wait4 would start at the size of this process.
-                with suppress(OSError, IndexError):
-                    status = Path(f"/proc/{process.pid}/status").read_text()
-                    peak_kib = int(status.split("VmHWM:")[1].split()[0])
-                time.sleep(SAMPLE_S)
+            peak_mib = peak_mib_until_exit(process)
         if process.returncode:
             raise subprocess.CalledProcessError(process.returncode, process.args)
         if written:
             with written.open("rb") as file:
                 os.fsync(file.fileno())
-        return Cost(time.monotonic() - start, peak_kib / 1024)
+        return Cost(time.monotonic() - start, peak_mib)
 
     def _backup(self, *arguments: str | Path) -> Cost:
         sheepctl = (sys.executable, "-m", "sheepctl", *self._cluster.options)

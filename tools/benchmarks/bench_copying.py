@@ -47,8 +47,10 @@ class Cost(NamedTuple):
 class CopyingTestbed(ColdTestbed):
     """Three nodes, each of which has a copy or a shard of everything."""
 
-    def __init__(self, directory: Path, size_bytes: int, encrypted: bool = False) -> None:
-        super().__init__(directory, size_bytes, Code(2, 1), COPIES, GROUPS, encrypted)
+    def __init__(
+        self, directory: Path, size_bytes: int, encrypted: bool = False, groups: int = GROUPS
+    ) -> None:
+        super().__init__(directory, size_bytes, Code(2, 1), COPIES, groups, encrypted)
 
     def filled_with_holes(self) -> Path:
         """Return a new disk with some blocks of zeros in every object, as most real ones have."""
@@ -76,10 +78,9 @@ class CopyingTestbed(ColdTestbed):
         self.sheepctl("snapshot", "delete", "--now", f"{path.stem}@night0")
         return path
 
-    def rebuild(self) -> Cost:
-        """Replace the last node by an empty one, and measure how that gets its data."""
+    def replace_last_node(self) -> None:
+        """Pause recovery, and replace the last node by an empty one."""
         last, node_id = self.node_count, max(self._map().nodes)
-        shard_count = len(self.shards(last))
         self._pause_recovery(True)
         self.nodes[last].stop()
         wait_slowly(lambda: self._map().nodes[node_id].state is NodeState.DOWN, "a node to stop")
@@ -87,6 +88,12 @@ class CopyingTestbed(ColdTestbed):
         shutil.rmtree(self.node_directory(last))
         self.start_node(last)
         wait_slowly(self._is_joining, "the new node to get its groups")
+
+    def rebuild(self) -> Cost:
+        """Replace the last node by an empty one, and measure how that gets its data."""
+        last = self.node_count
+        shard_count = len(self.shards(last))
+        self.replace_last_node()
         return self._cost(
             partial(self._pause_recovery, False),
             lambda: not self._is_joining() and len(self.shards(last)) >= shard_count,

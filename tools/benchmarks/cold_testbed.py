@@ -233,10 +233,10 @@ def _files_read(inotify: int) -> set[bytes]:
     return names
 
 
-def wait_slowly(condition: Callable[[], bool], what: str) -> None:
+def wait_slowly(condition: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> None:
     """Wait with few looks. Raises StartError."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + patience_s
     while not condition():
         if time.monotonic() > deadline:
-            raise StartError(f"{what}: not within {PATIENCE_S:g} s")
+            raise StartError(f"{what}: not within {patience_s:g} s")
         time.sleep(LOOK_EVERY_S)

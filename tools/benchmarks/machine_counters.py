@@ -6,12 +6,14 @@ Source: Linux, Documentation/block/stat.rst and proc_stat(5).
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 SECTOR = 512
+SAMPLE_S = 0.01
 _PF_KTHREAD = 0x200000
 
 
@@ -115,3 +117,18 @@ def syscalls(pid: int) -> int:
 def peak_mib(pid: int) -> float:
     """Return the most memory that a process has had resident."""
     return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+
+def reset_peak(pid: int) -> None:
+    """Let a process's peak begin anew, at its present memory. Source: proc_pid_clear_refs(5)."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
+def peak_mib_until_exit(process: subprocess.Popen[bytes]) -> float:
+    """Wait for a program, and return its peak. That of wait4 would start at this process's size."""
+    peak = 0.0
+    while process.poll() is None:
+        with suppress(OSError, IndexError):
+            peak = peak_mib(process.pid)
+        time.sleep(SAMPLE_S)
+    return peak
