@@ -19,6 +19,8 @@ NOISE = {
     "etcd bytes": (0.05, 256),
     "items in memory": (0.25, 32),
     "KiB of memory": (0.05, 1024),
+    "KiB of etcd": (0.05, 256),
+    "threads": (0.1, 1),
     "messages": (0.1, 2),
     "etcd calls": (0.1, 2),
     "keys read": (0.1, 2),

@@ -12,6 +12,7 @@ import trio
 from ageing import growth
 from ageing.model import KIB, Image, Live
 from ageing.site import Site
+from sheepfs.admin.base.session import Session
 from sheepfs.core.geometry import BLOCK_SIZE
 
 POLL_S = 0.05
@@ -39,6 +40,21 @@ async def until(
     while not await condition():
         assert trio.current_time() < deadline, f"{problem} within {SETTLE_S:g} s"
         await trio.sleep(poll_s)
+
+
+async def etcd_figures(session: Session) -> growth.Figures:
+    """Return etcd's keys and bytes by their kind, without those that may grow up to a bound."""
+    figures = growth.Figures()
+    nodes = set(map(str, (await session.cluster_map()).nodes))
+    for kv in (await session.store.list("/"))[0]:
+        if kv.lease and kv.key.startswith(session.keys.activity):
+            continue  # One for each mount that has written in the last few seconds.
+        key = kv.key.removeprefix(session.keys.root).lstrip("/")
+        kind, (folder, _, node) = key.partition("/")[0], key.rpartition("/")
+        if kind not in BOUNDED and (folder not in OF_NODES or node in nodes):
+            figures["etcd keys", kind] += 1
+            figures["etcd bytes", kind] += len(kv.value)
+    return figures
 
 
 class Oracle:
@@ -141,7 +157,7 @@ class Oracle:
         site = self._site
         await self._wait_quiet(PACKING_S)  # A replaced pack goes with the next census.
         await self.catch_up()
-        figures = site.memory() + await self._etcd()
+        figures = site.memory() + await etcd_figures(site.client.session)
         for node, usage in site.usage().items():
             figures["KiB", node], figures["files", node] = usage.bytes // KIB, usage.files
         figures["KiB", "live blocks"] = self.live.blocks * BLOCK_SIZE // KIB
@@ -151,19 +167,6 @@ class Oracle:
         self._costs.clear()
         self.weeks.append(figures)
         site.say(f"week {len(self.weeks)} ends with {self.live}: {site.usage()}")
-
-    async def _etcd(self) -> growth.Figures:
-        session, figures = self._site.client.session, growth.Figures()
-        nodes = set(map(str, (await session.cluster_map()).nodes))
-        for kv in (await session.store.list("/"))[0]:
-            if kv.lease and kv.key.startswith(session.keys.activity):
-                continue  # One for each mount that has written in the last few seconds.
-            key = kv.key.removeprefix(session.keys.root).lstrip("/")
-            kind, (folder, _, node) = key.partition("/")[0], key.rpartition("/")
-            if kind not in BOUNDED and (folder not in OF_NODES or node in nodes):
-                figures["etcd keys", kind] += 1
-                figures["etcd bytes", kind] += len(kv.value)
-        return figures
 
     def report(self) -> list[str]:
         """Return the main figures, as a table."""
