@@ -1,4 +1,4 @@
-"""The version of this build, such as `0.6.20270203040506+g1a2b3c4d`.
+"""The version of this build, such as `0.7.20270203040506+g1a2b3c4d`.
 
 It is the series, the commit's time in UTC, and the commit's id.
 
@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-SERIES = "0.6"
+SERIES = "0.7"
 ROOT = Path(__file__).parents[1]
 STAMP = "sheepfs/commit.txt"
 """Names the commit where there is no repository. `git archive` and the build fill it in."""
