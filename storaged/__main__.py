@@ -23,6 +23,7 @@ from sheepfs.core.racks import check_rack
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
 from sheepfs.net.transport import TCP
 from sheepfs.runtime import poller
+from sheepfs.runtime.garbage import start_collecting_garbage
 from sheepfs.runtime.service import (
     Parser,
     add_cluster_options,
@@ -40,6 +41,7 @@ from sheepfs.runtime.service import (
     notify,
     raise_open_files,
     run_program,
+    share_one_heap,
     trial_directory,
 )
 from sheepfs.runtime.storage_network import address_in, check_network
@@ -167,6 +169,7 @@ def _add_placement_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def _main(daemon: Daemon, standstill: Standstill) -> None:
+    start_collecting_garbage()
     with plain_errors(), trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
 
@@ -247,6 +250,7 @@ def main() -> None:
 
 def run() -> NoReturn:
     """Console-script entry point."""
+    share_one_heap()
     run_program(main)
 
 

@@ -38,6 +38,7 @@ from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.mount.workers import MAX_WORKERS, Workers, wait_until_unneeded
 from sheepfs.net.transport import TCP, Listener
 from sheepfs.runtime import poller
+from sheepfs.runtime.garbage import start_collecting_garbage
 from sheepfs.runtime.host_settings import UNIT_VARIABLE
 from sheepfs.runtime.journal import CLUSTER, Journal, check_version, create_file, peek
 from sheepfs.runtime.service import (
@@ -56,6 +57,7 @@ from sheepfs.runtime.service import (
     parse_mode,
     raise_open_files,
     run_program,
+    share_one_heap,
     trial_directory,
 )
 from sheepfs.runtime.tasks import first_error
@@ -415,6 +417,7 @@ async def _mounted(
     probe: Probe,
     ready: Callable[[], None],
 ) -> None:
+    start_collecting_garbage()
     wishes, connected, serving = Wishes(), trio.Event(), trio.Event()
     workers: Workers | None = None
     handover = Handover(probe, is_unit=bool(own_unit()))
@@ -702,6 +705,7 @@ def _plain_errors() -> Iterator[None]:
 
 def run() -> NoReturn:
     """Console-script entry point."""
+    share_one_heap()
     run_program(main)
 
 

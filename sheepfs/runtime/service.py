@@ -189,7 +189,8 @@ def _prctl(option: int, value: int) -> int:
 def calm_garbage_collector() -> None:
     """Collect cycles rarely: the data path makes many short-lived objects and no cycles.
 
-    Call this once all long-lived objects exist; they are never scanned again.
+    Call this once all long-lived objects exist; they are never scanned again. Cycles that the rest
+    of the program makes are left to `garbage.py`.
     """
     gc.unfreeze()  # A daemon that starts anew calls this again.
     gc.collect()

@@ -13,6 +13,7 @@ from sheepctl.terminal import machine_of
 from sheepfs.admin.base.client import open_client
 from sheepfs.monitoring.logs import log_to_stderr
 from sheepfs.runtime.feedback import SHOW_NOTE
+from sheepfs.runtime.garbage import start_collecting_garbage
 from sheepfs.runtime.service import share_one_heap
 from sheephost.restore.metadata_follower import follow
 
@@ -20,6 +21,7 @@ from sheephost.restore.metadata_follower import follow
 async def metadata_follow(arguments: Namespace) -> int:
     machine = machine_of(arguments)
     share_one_heap()
+    start_collecting_garbage()
     log_to_stderr("json" if arguments.json else "text", "info")
     SHOW_NOTE.set(logging.getLogger("sheepfs.api").warning)
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:

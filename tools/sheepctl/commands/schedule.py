@@ -23,6 +23,7 @@ from sheepfs.admin.services.scheduler import Scheduler
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import log_to_stderr
 from sheepfs.runtime.feedback import SHOW_NOTE, SHOW_PROGRESS
+from sheepfs.runtime.garbage import start_collecting_garbage
 from sheepfs.runtime.service import notify, share_one_heap
 from sheepfs.runtime.units import format_duration, parse_duration
 
@@ -204,6 +205,7 @@ async def schedule_promote(arguments: Namespace) -> int:
 
 async def schedule_serve(arguments: Namespace) -> int:
     share_one_heap()
+    start_collecting_garbage()
     log_to_stderr("json" if arguments.json else "text", "info")
     SHOW_NOTE.set(logging.getLogger("sheepfs.api").info)
     SHOW_PROGRESS.set(None)
