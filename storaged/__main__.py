@@ -95,7 +95,7 @@ def build_parser() -> argparse.ArgumentParser:
     """Return the command line."""
     parser = Parser(
         prog="sheepfs-storaged",
-        description="Keep replicas of virtual disks in DATA_DIR and serve them to the cluster.",
+        description="Keep copies of virtual disks in DATA_DIR and serve them to the cluster.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -101,7 +101,7 @@ good to know:
   Under hand-over, an open for writing attaches a free disk, and a write waits for the other host.
   Reading is always allowed; qemu-img convert needs -U for it.
   A file that is deleted while a program has it open lives until it is closed.
-  fsync, close and O_SYNC return when the data is on stable storage of every current replica.
+  fsync, close and O_SYNC return when the data is on stable storage of every current copy.
   SIGTERM flushes, then unmounts; a second one does not wait for flushes. While programs have files
   open, SIGTERM only logs which ones; SIGQUIT unmounts anyway, as does -o sigterm=unmount.
   SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until

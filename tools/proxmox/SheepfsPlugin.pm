@@ -276,7 +276,7 @@ sub properties (@) {
     return {
         # All plugins share one namespace, in which a duplicate stops every storage.
         'sheepfs-copies' => {
-            description => 'Number of replicas of new disks, except linked clones.'
+            description => 'Number of copies of new disks, except linked clones.'
                 . ' Default: that of the sheepfs cluster.',
             type => 'integer',
             minimum => 1,

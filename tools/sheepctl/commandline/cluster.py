@@ -185,9 +185,7 @@ AREA = Area(
         --keep newest restores it in the disks that you name, except in objects that
         were written since. Do not name a disk that you have restored since the loss.
         """,
-        flag(
-            "--repair", "delete data that belongs to no disk or snapshot; restore missing replicas"
-        ),
+        flag("--repair", "delete data that belongs to no disk or snapshot; restore missing copies"),
         Argument("--keep", metavar="SIDE", help="current, newest or quarantined"),
         Argument(
             "--disk",
@@ -341,7 +339,7 @@ AREA = Area(
           sheepctl cluster damage          what nodes have found, and what is missing
           sheepctl cluster damage --deep   read all data first
 
-        Clones and the trash are included. A block that one replica can still supply
+        Clones and the trash are included. A block that one copy can still supply
         is not listed: it is repaired. Exits with 1 if it finds damage, or if a node
         does not answer.
 

@@ -6,7 +6,7 @@ from sheepctl.commandline.command import Area, Argument, Command, flag
 
 AREA = Area(
     "scrub",
-    "the background check of all replicas",
+    "the background check of all copies",
     Command(
         "status",
         """
@@ -14,8 +14,8 @@ AREA = Area(
 
           sheepctl scrub status
 
-        A deep pass reads every byte of a node's replicas. A light pass compares
-        replicas with each other. A bad replica is repaired from a good one. If
+        A deep pass reads every byte of a node's copies. A light pass compares
+        copies with each other. A bad copy is repaired from a good one. If
         that was impossible, it is listed with the disks that use it, and the
         exit code is 1.
         """,
@@ -34,7 +34,7 @@ AREA = Area(
         """,
         Argument("--node", metavar="N", type=int, help="only on this node (default: on all)"),
         flag("--deep", "only read every byte"),
-        flag("--light", "only compare replicas"),
+        flag("--light", "only compare copies"),
     ),
     Command(
         "pause",

@@ -219,7 +219,7 @@ AREA = Area(
     Command(
         "check",
         """
-        Compare all replicas of a disk.
+        Compare all copies of a disk.
 
           sheepctl vdi check vm1
           sheepctl vdi check vm1 --deep
@@ -227,7 +227,7 @@ AREA = Area(
         Exits with 1 if they differ, or if a node does not answer.
         """,
         vdi(),
-        flag("--deep", "read every byte of every replica"),
+        flag("--deep", "read every byte of every copy"),
         *NAMING,
     ),
     Command(
@@ -318,12 +318,12 @@ AREA = Area(
     Command(
         "copies",
         """
-        Change the number of replicas of a disk.
+        Change the number of copies of a disk.
 
           sheepctl vdi copies vm1 3
 
         Copies all its data once, and refuses or stops if the drives lack room.
-        Snapshots keep their number of replicas.
+        Snapshots keep their number of copies.
         If this command is interrupted, the move goes on; see vdi cancel-move.
         """,
         vdi(),

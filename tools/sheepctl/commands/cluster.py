@@ -295,7 +295,7 @@ def _print_findings(findings: CheckFindings) -> None:
         print(problem)
     verdict = "maps and objects agree" if findings.clean else "NOT PROVEN TO AGREE"
     print(
-        f"{findings.objects} objects, {findings.replicas} replicas,"
+        f"{findings.objects} objects, {findings.replicas} copies,"
         f" {units.format_size(findings.own_bytes)} in all: {verdict}"
     )
     if findings.clean:
@@ -470,9 +470,9 @@ async def cluster_hot_class(arguments: Namespace) -> int:
             found = await set_hot_class(session, arguments.device_class)
     lines = [f"the hot class is {found.device_class}"]
     if found.device_class == ANY:
-        lines[0] += ": replicas go to all nodes"
+        lines[0] += ": copies go to all nodes"
     elif found.nodes:
-        lines[0] += f": replicas go to node {', '.join(map(str, found.nodes))}"
+        lines[0] += f": copies go to node {', '.join(map(str, found.nodes))}"
     lines += [f"nodes of another class stand in: {problem}" for problem in found.problems]
     if found.groups_outside:
         lines.append(

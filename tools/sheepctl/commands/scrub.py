@@ -86,8 +86,8 @@ async def _change(arguments: Namespace, **changes: Any) -> int:
             (
                 ("scrubbing", "goes on" if new.enabled else "is paused"),
                 ("rate", f"{format_size(rate)}/s {bound}, on each node"),
-                ("deep", f"all bytes of every replica every {new.deep_days:g} days"),
-                ("light", f"replicas compared every {new.light_days:g} days"),
+                ("deep", f"all bytes of each copy every {new.deep_days:g} days"),
+                ("light", f"copies compared every {new.light_days:g} days"),
             )
         )
     return 0

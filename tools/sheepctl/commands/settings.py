@@ -196,7 +196,7 @@ ENTRIES = (
     Entry(
         SCRUB,
         "light_days",
-        "scrubbing compares replicas every",
+        "scrubbing compares copies every",
         "scrub set --light-days DAYS",
         _days,
     ),

@@ -342,9 +342,7 @@ async def vdi_check(arguments: Namespace) -> int:
             " see sheepctl cluster status"
         )
         verdict = "COPIES ARE MISSING"
-    lines.append(
-        f"{name}: {report.objects} objects, {report.replicas} replicas compared: {verdict}"
-    )
+    lines.append(f"{name}: {report.objects} objects, {report.replicas} copies compared: {verdict}")
     answer(arguments, {"name": name, "agree": report.agree, **asdict(report)}, *lines)
     return 0 if report.agree else 1
 

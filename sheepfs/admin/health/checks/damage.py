@@ -23,7 +23,7 @@ def check_damage(facts: Facts) -> Iterator[Finding]:
         text = f"{count} corrupt blocks were found and not repaired yet"
         yield finding("blocks-corrupt", "", text, SEE_DAMAGE, amounts={"blocks": count})
     if count := sum(report.scrub.get("unrepairable") or 0 for report in reports):
-        text = f"{count} damaged or differing replicas cannot be repaired: sheepctl scrub status"
+        text = f"{count} damaged or differing copies cannot be repaired: sheepctl scrub status"
         yield finding("replicas-unrepairable", "", text, SEE_DAMAGE, amounts={"replicas": count})
 
 
