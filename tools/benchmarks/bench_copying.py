@@ -1,8 +1,8 @@
-"""Measure the processor time that rebuilds and packing take for each byte, without clients.
+"""Measure the processor time that recovery and packing take for each byte, without clients.
 
-It starts three nodes of its own. For a rebuild, an empty node replaces one of them. The time is
-that of all daemons together, and all data is read from the drive. With --beside, a second cluster
-runs another commit, and both take turns.
+It starts three nodes of its own. For a rebuild, an empty node replaces one of them. For a rejoin,
+one node misses a write to each object. The time is that of all daemons together, and all data is
+read from the drive. With --beside, a second cluster runs another commit, and both take turns.
 """
 
 from __future__ import annotations
@@ -80,11 +80,8 @@ class CopyingTestbed(ColdTestbed):
 
     def replace_last_node(self) -> None:
         """Pause recovery, and replace the last node by an empty one."""
-        last, node_id = self.node_count, max(self._map().nodes)
-        self._pause_recovery(True)
-        self.nodes[last].stop()
-        wait_slowly(lambda: self._map().nodes[node_id].state is NodeState.DOWN, "a node to stop")
-        self.sheepctl("node", "remove", str(node_id))
+        last = self.node_count
+        self.sheepctl("node", "remove", str(self._stop_last_node()))
         shutil.rmtree(self.node_directory(last))
         self.start_node(last)
         wait_slowly(self._is_joining, "the new node to get its groups")
@@ -100,6 +97,19 @@ class CopyingTestbed(ColdTestbed):
             self.due_bytes or self.size_bytes,
         )
 
+    def rejoin(self) -> Cost:
+        """Have the last node miss a write to each object, and measure how it catches up."""
+        [path] = self.near.glob("*.raw")
+        self._stop_last_node()
+        with path.open("r+b", buffering=0) as file:
+            for offset in range(0, self.size_bytes, OBJECT_SIZE):
+                os.pwrite(file.fileno(), os.urandom(BLOCK_SIZE), offset)
+            os.fsync(file.fileno())
+        self.start_node(self.node_count)
+        wait_slowly(self._is_joining, "the node to return to its groups")
+        resume = partial(self._pause_recovery, False)
+        return self._cost(resume, lambda: not self._is_joining(), self.size_bytes)
+
     def pack(self) -> Cost:
         """Measure how a new disk is packed, until the other copies have followed."""
         start = partial(self.make_due, self.filled())
@@ -112,6 +122,14 @@ class CopyingTestbed(ColdTestbed):
         """Create a cold pool, and pack a disk."""
         self.create_pool()
         self.packed()
+
+    def _stop_last_node(self) -> int:
+        """Pause recovery, stop the last node, and return its id."""
+        node_id = max(self._map().nodes)
+        self._pause_recovery(True)
+        self.nodes[self.node_count].stop()
+        wait_slowly(lambda: self._map().nodes[node_id].state is NodeState.DOWN, "a node to stop")
+        return node_id
 
     def _is_joining(self) -> bool:
         """Ask etcd, because the daemons' answers would count as their processor time."""
@@ -146,6 +164,7 @@ JOBS = {
     "rebuild": Job("rebuild, full objects", CopyingTestbed.filled),
     "holes": Job("rebuild, objects with holes", CopyingTestbed.filled_with_holes),
     "snapshots": Job("rebuild, disk with snapshots", CopyingTestbed.filled_with_snapshots),
+    "rejoin": Job("rejoin, a block of each object", CopyingTestbed.filled, CopyingTestbed.rejoin),
     "packing": Job("packing", CopyingTestbed.create_pool, CopyingTestbed.pack),
     "shards": Job("rebuild, packed objects", CopyingTestbed.fill_pool),
 }
