@@ -249,6 +249,8 @@ class LocalNode:
                 file.close()
             os.close(self.open.lock)
             os.close(self.bell)
+            del self._queue  # It holds the view.
+            _unmap(self.open.words)
 
         self.is_closed = True
         if self._poller and self._readers:
@@ -333,6 +335,15 @@ def _open_view(layout: int, pid: int, fd: int, name: str) -> tuple[int, memoryvi
     except BaseException:
         os.close(own)
         raise
+
+
+def _unmap(words: memoryview) -> None:
+    """Free a view's memory at once: garbage may refer to its node for a long time."""
+    mapping = words.obj
+    assert isinstance(mapping, mmap.mmap)
+    with suppress(BufferError):  # A kernel still holds it, so it goes with its last user.
+        words.release()
+        mapping.close()
 
 
 def _start(work: Callable[[], None]) -> Thread | None:

@@ -2,16 +2,22 @@
 
 Python's collector runs after so many allocations, and our programs make it run rarely. But a few
 objects in a cycle can hold megabytes, such as the buffers of a closed connection or a closed disk.
+
+A full collection pauses the program, and for longer the more objects it has. A mount has many.
 """
 
 import gc
+import sys
 import time
 
 import trio
 
 INTERVAL_S = 60.0
 FULL_SHARE = 1 / 10_000
-"""Of the time, full collections take at most this. Their pause grows with the program's memory."""
+"""Full collections take at most this share of the time."""
+LONG_PAUSE_S = 0.1
+"""After a longer one, the next also waits until the program has grown by `GROWTH`."""
+GROWTH = 1.5
 
 
 def start_collecting_garbage() -> None:
@@ -20,11 +26,13 @@ def start_collecting_garbage() -> None:
 
 
 async def _collect_regularly() -> None:
-    next_full = 0.0
+    full_at = full_from_blocks = 0.0
     while True:
         await trio.sleep(INTERVAL_S)
         gc.collect(1)  # This looks only at the objects that are new since the last time.
-        if trio.current_time() >= next_full:
+        if trio.current_time() >= full_at and sys.getallocatedblocks() >= full_from_blocks:
             began_s = time.thread_time()
             gc.collect()
-            next_full = trio.current_time() + (time.thread_time() - began_s) / FULL_SHARE
+            pause_s = time.thread_time() - began_s
+            full_at = trio.current_time() + pause_s / FULL_SHARE
+            full_from_blocks = GROWTH * sys.getallocatedblocks() if pause_s > LONG_PAUSE_S else 0

@@ -156,8 +156,9 @@ async def alert_serve(arguments: Namespace) -> int:
     from sheepfs.monitoring.http_service import stop_signals
     from sheepfs.monitoring.logs import log_to_stderr
     from sheepfs.runtime.garbage import start_collecting_garbage
-    from sheepfs.runtime.service import notify
+    from sheepfs.runtime.service import notify, share_one_heap
 
+    share_one_heap()
     start_collecting_garbage()
     log_to_stderr("json" if arguments.json else "text", "debug" if arguments.verbose else "info")
     directory = arguments.state_directory or os.environ.get("STATE_DIRECTORY")

@@ -45,6 +45,7 @@ from sheepfs.core.doubt import ADOPT
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.runtime import poller
 from sheepfs.runtime.feedback import note
+from sheepfs.runtime.garbage import start_collecting_garbage
 from sheepfs.runtime.service import keep_freed_memory, share_one_heap
 from sheepfs.runtime.units import format_size, parse_since
 
@@ -323,6 +324,7 @@ def backup_mount(arguments: Namespace) -> int:
 
 async def _mount(arguments: Namespace) -> int:
     tune_malloc()
+    start_collecting_garbage()
     async with AsyncExitStack() as stack:
         if targets.is_url(arguments.target) or arguments.key_file:
             repository = await stack.enter_async_context(opened_target(arguments))

@@ -329,7 +329,7 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
     async with holding(tmp_path) as host:
         cluster, maps, name = host.cluster, Path("/proc/self/maps"), host.link.view["name"]
         host.node.stop()
-        host.local = None
+        # `host.local` still refers to the old run, as garbage in a cycle would.
         await wait_until(
             lambda: not any(map(maps.read_text().__contains__, (str(host.node.path), name)))
         )

@@ -1,4 +1,4 @@
-"""Cycles are freed by the clock, however little the program allocates."""
+"""Cycles are freed by the clock, and a program that this would pause for long is spared."""
 
 import gc
 import itertools
@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from sheepfs.runtime import garbage
 
-FULL_S = 1.0
+DAY_S = 86_400
 
 
 class Cycle:
@@ -19,35 +19,43 @@ class Cycle:
         self.itself = self
 
 
-@pytest.fixture(autouse=True)
-def slow_collector_that_never_starts_by_itself(monkeypatch):
-    clock = itertools.count(step=FULL_S)
-    monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=clock.__next__))
+@pytest.fixture
+def lifetime(monkeypatch):
+    """Return for how long a cycle outlives its last use; None if for over a day."""
+
+    async def watch(age_s, growth):
+        garbage.start_collecting_garbage()
+        await trio.sleep(1.5 * garbage.INTERVAL_S)
+        cycle = Cycle()
+        await trio.sleep(age_s)
+        found, began = weakref.ref(cycle), trio.current_time()
+        del cycle
+        garbage.sys.getallocatedblocks = lambda: 1000 * growth
+        with trio.move_on_after(DAY_S):
+            while found():
+                await trio.sleep(garbage.INTERVAL_S)
+            return trio.current_time() - began
+
+    def measure(pause_s, age_s, growth=1):
+        clock = itertools.count(step=pause_s)
+        monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=clock.__next__))
+        monkeypatch.setattr(garbage, "sys", SimpleNamespace(getallocatedblocks=lambda: 1000))
+        return trio.run(watch, age_s, growth, clock=MockClock(autojump_threshold=0))
+
     gc.disable()
-    yield
+    yield measure
     gc.enable()
 
 
-async def seconds_until_freed(age_s):
-    """Return how long a cycle outlives its last use, which is at this age."""
-    garbage.start_collecting_garbage()
-    await trio.sleep(1.5 * garbage.INTERVAL_S)
-    cycle = Cycle()
-    await trio.sleep(age_s)
-    found, began = weakref.ref(cycle), trio.current_time()
-    del cycle
-    with trio.fail_after(2 * FULL_S / garbage.FULL_SHARE):
-        while found():
-            await trio.sleep(garbage.INTERVAL_S)
-    return trio.current_time() - began
+def test_a_young_cycle_is_freed_at_the_next_turn(lifetime):
+    assert lifetime(pause_s=1, age_s=0) == 60
 
 
-def test_a_young_cycle_is_freed_at_the_next_turn():
-    clock = MockClock(autojump_threshold=0)
-    assert trio.run(seconds_until_freed, 0, clock=clock) == garbage.INTERVAL_S
+def test_an_old_cycle_waits_longer_if_full_collections_are_slower(lifetime):
+    assert lifetime(pause_s=0.005, age_s=60) == 60
+    assert lifetime(pause_s=0.05, age_s=60) == pytest.approx(500, abs=120)
 
 
-def test_an_old_cycle_waits_for_a_full_collection_which_is_rare_if_it_is_slow():
-    clock = MockClock(autojump_threshold=0)
-    waited_s = trio.run(seconds_until_freed, garbage.INTERVAL_S, clock=clock)
-    assert waited_s == pytest.approx(FULL_S / garbage.FULL_SHARE, abs=2 * garbage.INTERVAL_S)
+def test_a_long_pause_is_repeated_only_after_the_program_has_grown(lifetime):
+    assert lifetime(pause_s=0.5, age_s=60, growth=1.4) is None
+    assert lifetime(pause_s=0.5, age_s=60, growth=1.6) == pytest.approx(5000, abs=120)
