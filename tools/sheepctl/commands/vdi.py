@@ -260,7 +260,7 @@ def _deletion_lines(done: Deleted, keep_s: float) -> list[str]:
     lines = [deletion(done.name, done.id, keep_s, in_use=done.in_use)]
     if kept := len(done.kept_snapshots):
         lines.append(
-            f"  {kept} snapshot{'s' * (kept > 1)} of it stay:"
+            f"  {kept} snapshot{'s' * (kept > 1)} of it stay{'s' * (kept == 1)}:"
             f" {command('sheepctl snapshot list', done.name)}"
         )
     if gone := len(done.deleted_snapshots):

@@ -79,6 +79,7 @@ def _overdue_disks(
                 remedy = f"sheepctl backup list {target} shows if the other site stopped; {release}"
             if schedules[name].paused:
                 remedy = f"it is paused: sheepctl schedule resume {name}"
+                remedy += f", or sheepctl schedule run {name} for a single run"
             deadlines = [each.deadline for each in late]
             if len(late) > MOST_NAMED:
                 # Not a message for each that catches up. One that joins has a later deadline.
