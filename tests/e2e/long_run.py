@@ -54,6 +54,9 @@ class Site(Testbed):
         stack.callback(self.destroy)
         self.start()
         self.sheepctl("scrub", "resume")
+        # Otherwise the restarting nodes would be held out, and their quarantine would only grow.
+        self.sheepctl("node", "flapping", "--longest", "0")
+        self.sheepctl("node", "quarantine", "--keep", "5m")
         disks = [(self.far if name == "remote" else self.near) / f"{name}.raw" for name in VMS]
         self.clone(self.full("template"), disks)
         target, key = self.directory / "backups", self.directory / "backups.key"
