@@ -85,7 +85,7 @@ class Quarantine:
         self._ages = Ages()
         self._saved: dict[str, str] | None = None
         """The ages of the last run or save; None: not read yet."""
-        self._saved_at = 0.0
+        self._started = self._saved_at = trio.current_time()
         self._asked: dict[str, float] = {}
         """Object that had to stay -> when it was last checked."""
 
@@ -166,12 +166,16 @@ class Quarantine:
         directory = self._replica.directory
         if self._saved is None:
             self._saved = _parsed(await trio.to_thread.run_sync(directory.note, NOTE))
+            # What was saved, and is still there, has been there since the start.
+            self._ages.look(self._saved, self._started, self._saved)
         found = await self._replica.store.quarantined()
         now = trio.current_time()
         names = {item.name for item in found} | ({SHARDS} if len(self._shards) else set())
         self._ages.look(names, now, self._saved)
         ages = self._ages.encoded()
-        if ages != self._saved and (now >= self._saved_at + SAVE_EVERY_S or not ages):
+        # Save more often at first, or nothing would ever expire on a node that keeps restarting.
+        pause_s = min(SAVE_EVERY_S, self._saved_at - self._started)
+        if ages != self._saved and (now >= self._saved_at + pause_s or not ages):
             await trio.to_thread.run_sync(
                 directory.write_note, NOTE, json.dumps({"format": FORMAT, **ages}).encode()
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -23,7 +24,7 @@ from storaged.space.ages import Ages
 from storaged.space.leftovers import Leftovers
 from storaged.space.live import Family, Indexes, References
 from storaged.space.pinned_copies import PinnedCopies
-from storaged.space.quarantine import Quarantine
+from storaged.space.quarantine import LOOK_EVERY_S, Quarantine
 
 KEYS = Keys("x")
 LAYER = make_layer(2, 2, 2)
@@ -164,6 +165,21 @@ async def test_everything_stays_for_its_time_across_restarts(
         assert await found.is_kept()
         now += 300
         assert not await found.is_kept()
+
+
+@pytest.mark.parametrize("looks", [1, 3, 10])
+async def test_the_time_passes_although_the_node_keeps_restarting(tmp_path, monkeypatch, looks):
+    began = now = trio.current_time()
+    async with aside(tmp_path, UNNAMED, keep_s=3600) as found:
+        monkeypatch.setattr(trio, "current_time", lambda: now)
+        for look in itertools.count():
+            if look % looks == 0:
+                found.start()
+            now += LOOK_EVERY_S
+            if not await found.is_kept():
+                break
+            assert now - began < 2 * 3600
+        assert now - began >= 3600
 
 
 def test_a_map_object_is_named_by_a_record() -> None:
