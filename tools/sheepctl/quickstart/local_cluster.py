@@ -216,6 +216,7 @@ class LocalCluster:
                 *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
                 *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
                 *(f"--initial-cluster=local={peer}", "--auto-compaction-retention=1"),
+                "--snapshot-count=1000",  # As on a real host. The default keeps more in memory.
                 "--logger=zap",
                 *(self._etcd_certificates() if self.secure else ()),
             ],
