@@ -232,6 +232,8 @@ class Observer:
             matters = node in contacts or node in sick or peer.effort or now < peer.suspected_until
             if not matters or self._run_of(node) != peer.incarnation:
                 self._peers.pop(node).stop_probing()
+        for removed in self.waited_s.keys() - self._router.map.nodes.keys():
+            del self.waited_s[removed]
         for node in (*contacts, *sick):
             self._peer(node)
 

@@ -111,6 +111,9 @@ class Liveness:
             for record in others
             if record.id != self._node
         }
+        known = self._served().nodes.keys() | {node for node, _ in self._addresses}
+        for removed in self._backoffs.keys() - known:
+            del self._backoffs[removed]
         # What was found at a run's former address says nothing about it.
         self._reach.forget_all_but(
             {run for run, address in self._addresses.items() if former.get(run, address) == address}

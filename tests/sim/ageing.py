@@ -23,7 +23,7 @@ from sheepfs.admin.base.client import Client
 from sheepfs.cluster import accounts, lookups
 from sheepfs.cluster.connecting import join
 from sheepfs.core import map_delta
-from sheepfs.metadata import snapshot_records
+from sheepfs.metadata import snapshot_records, vdi_records
 from sheepfs.net.transport import TCP
 from sim import meters
 from sim import world as worlds
@@ -58,6 +58,7 @@ LIMITS = {
 AGEING_LIMITS = {
     (lookups, "REMEMBERED"): 4,
     (snapshot_records, "REMEMBERED"): 16,
+    (vdi_records, "_REMEMBERED"): 8,
     (map_delta, "KEPT_DELTAS"): 8,
     (ledger, "ROUTINE_S"): 300,
 }
