@@ -102,8 +102,10 @@ class Life(CopyingTestbed):
             wait_slowly(lambda: not self._is_joining(), "the rebuild", self._patience_s)
         with self._step("compare all copies"):
             self._command("vdi", "check", "vm", "--deep")
-        with self._step("read the disk and its snapshot"):
-            self._compare_both()
+        with self._step("read the snapshot"):
+            self._compare(self._snapshot, frozenset())
+        with self._step("read the disk"):
+            self._compare(self._disk, frozenset(self._changed))
         self._back_up()
         with self._step("delete both"):
             self._delete()
@@ -129,10 +131,6 @@ class Life(CopyingTestbed):
     def _compare(self, path: Path, overwritten: frozenset[int]) -> None:
         wait_for(path.exists, PATIENCE_S, f"{path} to appear")
         compare(path, self.size_bytes, overwritten)
-
-    def _compare_both(self) -> None:
-        self._compare(self._snapshot, frozenset())
-        self._compare(self._disk, frozenset(self._changed))
 
     def _back_up(self) -> None:
         target, key = self.directory / "backups", self.directory / "backups.key"
