@@ -22,14 +22,15 @@ START_S = 60.0
 
 def free_ports(count: int) -> list[int]:
     """Find TCP ports of 127.0.0.1 that nobody uses now."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for sock in sockets:
-            sock.bind(("127.0.0.1", 0))
-        return [int(sock.getsockname()[1]) for sock in sockets]
-    finally:
-        for sock in sockets:
-            sock.close()
+    return [_reserved_port() for _ in range(count)]
+
+
+def _reserved_port() -> int:
+    """Leave a port in TIME_WAIT: for a minute, it goes only to a server that asks for it."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()):
+            server.accept()[0].close()
+        return int(server.getsockname()[1])
 
 
 class EtcdProcess:

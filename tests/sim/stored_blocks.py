@@ -83,7 +83,8 @@ def packs_of_group(disk, cluster, copies, pg, pg_count, among):
 def all_packs(disk, cluster):
     """Like `packs_of_group`, for all objects and the quarantine."""
     paths = (path for path in disk.paths() if path.startswith(("objects/", "quarantine")))
-    directories = {path.rpartition("/")[0] for path in paths}
+    # The note with the quarantine's ages lies in no directory.
+    directories = {path.rpartition("/")[0] for path in paths if "/" in path}
     in_files = (_packs_in_files(disk, each, cluster) for each in directories)
     return _packs_in_records(disk, bool).union(*in_files)
 
