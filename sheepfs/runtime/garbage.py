@@ -1,7 +1,7 @@
 """Collecting reference cycles by the clock, in programs that run for months.
 
-Python's collector runs after so many allocations, and our programs make it run rarely. But a few
-objects in a cycle can hold megabytes, such as the buffers of a closed connection or a closed disk.
+Python's collector counts objects, not bytes, and our programs let many pile up before it runs. But
+a few objects in a cycle can hold megabytes, such as the buffers of a closed connection or disk.
 
 A full collection pauses the program, and for longer the more objects it has. A mount has many.
 """

@@ -1,7 +1,8 @@
 """The ages of items, across restarts. Pure, and independent of wall clocks.
 
 Always holds:
-- Only time between two observations by one process counts, so an age is never too high.
+- Only time between two observations by one process counts, so an age is never too high. A process
+  may treat the saved items as observed at its start.
 - The next process continues from the ages that were saved last.
 """
 
