@@ -3,6 +3,7 @@
 The disk has three copies. It is filled, snapshotted and partly overwritten. Then a node is rebuilt,
 and the disk is backed up, deleted and restored. All bytes are compared with what was written.
 The exit code is 1 if a byte is wrong, or if a step's time or memory grows faster than the data.
+It needs root, to limit the page cache.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 from benchmarks.bench_copying import CopyingTestbed
 from benchmarks.cold_testbed import COPIES, PATIENCE_S, wait_slowly
 from benchmarks.machine_counters import peak_mib, peak_mib_until_exit, processor_s, reset_peak
+from benchmarks.memory_limits import within_memory
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -33,6 +35,8 @@ OVERWRITTEN_SHARE = 1 / 64
 COMPRESSION = 8
 """A block repeats its random bytes so often, so that the backup fits beside the three copies."""
 GROUPS = 256
+MEMORY_BYTES = 2 << 30
+"""For all programs and their page cache. With more, only the large disk would cause evictions."""
 NOISE = 1.25
 """A step may seem to grow by so much more than the data, since each is measured only once."""
 SLOWEST_BYTES_PER_S = 10 << 20
@@ -251,7 +255,8 @@ def main() -> int:
     results: dict[str, Any] = {}
 
     def measure_and_keep(directory: Path) -> dict[str, Any]:
-        results.update(measure(arguments.small, arguments.size, directory))
+        with within_memory(MEMORY_BYTES):
+            results.update(measure(arguments.small, arguments.size, directory))
         return results
 
     code = run_in(place, measure_and_keep, table, arguments.json)

@@ -5,6 +5,7 @@ Source: Linux, Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,8 +21,7 @@ def _parent_and_setting() -> tuple[Path, str]:
 
 
 @contextmanager
-def limited_memory(limit_bytes: int) -> Iterator[list[str]]:
-    """Make a group, and yield the words that go before a command to run it there."""
+def _new_group(limit_bytes: int) -> Iterator[Path]:
     parent, setting = _parent_and_setting()
     needs = "limits on memory need root, and cgroups with the memory controller"
     try:
@@ -32,6 +32,25 @@ def limited_memory(limit_bytes: int) -> Iterator[list[str]]:
         if not (group / setting).exists():
             raise StartError(f"{needs}: {parent} gives its children no {setting}")
         (group / setting).write_text(str(limit_bytes))
-        yield ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs")]
+        yield group
     finally:
         remove_group(group)
+
+
+@contextmanager
+def limited_memory(limit_bytes: int) -> Iterator[list[str]]:
+    """Make a group, and yield the words that go before a command to run it there."""
+    with _new_group(limit_bytes) as group:
+        yield ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs")]
+
+
+@contextmanager
+def within_memory(limit_bytes: int) -> Iterator[None]:
+    """Have this process share a limit with the programs that it starts, and ends, meanwhile."""
+    before = group_of("memory").path
+    with _new_group(limit_bytes) as group:
+        (group / "cgroup.procs").write_text(str(os.getpid()))
+        try:
+            yield
+        finally:
+            (before / "cgroup.procs").write_text(str(os.getpid()))
