@@ -18,11 +18,12 @@ import json
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from contextlib import suppress
 from math import inf
 
 import trio
 
-from sheepfs.core.errors import MALFORMED, RetryableError, SheepError
+from sheepfs.core.errors import MALFORMED, RetryableError, SheepError, ShortageError
 from sheepfs.core.geometry import describe_oid, is_map_object, layer_of, pg_of, pool_of
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
@@ -176,10 +177,10 @@ class Quarantine:
         # Save more often at first, or nothing would ever expire on a node that keeps restarting.
         pause_s = min(SAVE_EVERY_S, self._saved_at - self._started)
         if ages != self._saved and (now >= self._saved_at + pause_s or not ages):
-            await trio.to_thread.run_sync(
-                directory.write_note, NOTE, json.dumps({"format": FORMAT, **ages}).encode()
-            )
-            self._saved, self._saved_at = ages, now
+            note = json.dumps({"format": FORMAT, **ages}).encode()
+            with suppress(ShortageError):  # A full drive needs the expiry most (I14).
+                await trio.to_thread.run_sync(directory.write_note, NOTE, note)
+                self._saved, self._saved_at = ages, now
         return found
 
     async def _unnamed(self, items: Iterable[PutAside]) -> tuple[list[PutAside], set[int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,6 +26,7 @@ from storaged.space.leftovers import Leftovers
 from storaged.space.live import Family, Indexes, References
 from storaged.space.pinned_copies import PinnedCopies
 from storaged.space.quarantine import LOOK_EVERY_S, Quarantine
+from storaged.store import directory
 
 KEYS = Keys("x")
 LAYER = make_layer(2, 2, 2)
@@ -197,3 +199,20 @@ def test_ages_count_only_what_was_watched() -> None:
     ages.look({"c"}, 111, {})
     ages.look({"a", "c"}, 112, {})
     assert ages.encoded() == {"a": "0", "c": "2"}
+
+
+async def test_a_drive_that_is_too_full_to_save_the_ages_still_frees_room(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    now = trio.current_time()
+    async with aside(tmp_path, UNNAMED, keep_s=7200) as found:
+        monkeypatch.setattr(trio, "current_time", lambda: now)
+        assert await found.is_kept()
+        now += 3600
+        assert await found.is_kept()
+        monkeypatch.setattr(directory, "replace_file", refuse)
+        found.keep_s = 3600
+        found.start()
+        now += LOOK_EVERY_S
+        assert not await found.is_kept()
