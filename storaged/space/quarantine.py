@@ -145,6 +145,10 @@ class Quarantine:
         if self._pinned.reported or not (due or stripes):
             return
         await self._check_etcd()
+        # If etcd has been away since this node's start, the setting is still the default.
+        await self._setting.refresh()
+        if self._keep_s() > keep_s:
+            return
         for stripe in stripes:
             late_s = trio.current_time() - now
             await trio.to_thread.run_sync(self._shards.expire, stripe, clock_s + late_s)

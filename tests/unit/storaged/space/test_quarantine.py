@@ -29,6 +29,7 @@ from storaged.space.quarantine import LOOK_EVERY_S, Quarantine
 from storaged.store import directory
 
 KEYS = Keys("x")
+SETTING = KEYS.setting("quarantine")
 LAYER = make_layer(2, 2, 2)
 LOST = make_layer(9, 3, 2)
 """Alone in a family whose map nobody can read."""
@@ -76,7 +77,7 @@ class Aside:
             Catalog(store, KEYS),
             Families(self.named),  # type: ignore[arg-type]
             Leftovers(self.node.replica),
-            Setting(store, "", QuarantineRecord(self.keep_s)),
+            Setting(store, SETTING, QuarantineRecord(self.keep_s)),
             self._check_etcd,
             ShardServer(self.node.replica).store.dropped,
             PinnedCopies(self.node.directory),
@@ -216,3 +217,9 @@ async def test_a_drive_that_is_too_full_to_save_the_ages_still_frees_room(tmp_pa
         found.start()
         now += LOOK_EVERY_S
         assert not await found.is_kept()
+
+
+async def test_a_longer_time_holds_although_the_node_has_not_read_it_yet(tmp_path):
+    async with aside(tmp_path, UNNAMED) as found:
+        found.etcd.commit(Transaction([], [Put(SETTING, QuarantineRecord(3600).encode())]))
+        assert await found.is_kept()
