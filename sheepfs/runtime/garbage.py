@@ -18,6 +18,7 @@ FULL_SHARE = 1 / 10_000
 LONG_PAUSE_S = 0.1
 """After a longer one, the next also waits until the program has grown by `GROWTH`."""
 GROWTH = 1.5
+_NEVER = 2**31 - 1
 
 
 def start_collecting_garbage() -> None:
@@ -36,3 +37,6 @@ async def _collect_regularly() -> None:
             pause_s = time.thread_time() - began_s
             full_at = trio.current_time() + pause_s / FULL_SHARE
             full_from_blocks = GROWTH * sys.getallocatedblocks() if pause_s > LONG_PAUSE_S else 0
+        if full_from_blocks:
+            # Each turn counts towards Python's own full collection, which would then come hourly.
+            gc.set_threshold(*gc.get_threshold()[:2], _NEVER)

@@ -42,8 +42,10 @@ def lifetime(monkeypatch):
         monkeypatch.setattr(garbage, "sys", SimpleNamespace(getallocatedblocks=lambda: 1000))
         return trio.run(watch, age_s, growth, clock=MockClock(autojump_threshold=0))
 
+    thresholds = gc.get_threshold()
     gc.disable()
     yield measure
+    gc.set_threshold(*thresholds)
     gc.enable()
 
 
@@ -59,3 +61,15 @@ def test_an_old_cycle_waits_longer_if_full_collections_are_slower(lifetime):
 def test_a_long_pause_is_repeated_only_after_the_program_has_grown(lifetime):
     assert lifetime(pause_s=0.5, age_s=60, growth=1.4) is None
     assert lifetime(pause_s=0.5, age_s=60, growth=1.6) == pytest.approx(5000, abs=120)
+
+
+def test_python_does_not_repeat_a_long_pause_by_itself(lifetime):
+    gc.set_threshold(100, 20, 50)
+    assert lifetime(pause_s=0.5, age_s=60) is None
+    full_before = gc.get_stats()[2]["collections"]
+    # Python starts a full collection only once a quarter of the old objects is new.
+    survivors = [[] for _ in gc.get_objects()]
+    gc.collect(1)
+    gc.enable()
+    survivors += [[] for _ in range(1000)]
+    assert gc.get_stats()[2]["collections"] == full_before
