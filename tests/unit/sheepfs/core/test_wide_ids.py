@@ -1,6 +1,6 @@
 """Format 2 of object ids."""
 
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 from hypothesis import given
@@ -53,10 +53,15 @@ def test_a_family_keeps_place_pool_and_order(serial, sizes, tag, copies, random)
     assert all(older < younger for older, younger in pairwise(firsts))
 
 
-@given(st.binary(min_size=8, max_size=8).map(int.from_bytes))
-def test_no_two_ids_name_one_object(oid):
-    kind = g.map_object if g.is_map_object(oid) else g.data_object
-    assert kind(g.layer_of(oid), g.index_of(oid)) == oid
+@given(st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 22) - 1))
+def test_no_two_ids_name_one_object(row_and_tag, low_bits):
+    for top_bit, form in product((0, 1), range(512)):
+        # After the mark of 128 TiB come the copies, and no pool has 0, 6 or 7.
+        if top_bit and form >> 3 in (0b111_000, 0b111_110, 0b111_111):
+            continue
+        oid = top_bit << 63 | row_and_tag << 31 | form << 22 | low_bits
+        kind = g.map_object if g.is_map_object(oid) else g.data_object
+        assert kind(g.layer_of(oid), g.index_of(oid)) == oid
 
 
 def test_an_index_beyond_the_capacity_is_not_another_layers_object():
