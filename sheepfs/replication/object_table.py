@@ -2,12 +2,13 @@
 
 Always holds:
 - Only the state of an idle object is evicted, whose replicas are equal and durable.
-- Nothing is evicted but by `evict`, so the states of a batch stay valid until it is submitted.
+- Only `evict` and `forget` evict, so the states of a batch stay valid until it is submitted.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 import trio
 
@@ -73,10 +74,7 @@ class ObjectTable:
             state = states.get(oid)
             if state is None:
                 continue
-            if (
-                state.used or state.flush >= covered or state.replicas not in (EQUAL, _UNKNOWN)
-                or state.opening or state.queue or state.writes or state.postponed
-            ):  # fmt: skip
+            if state.used or not _is_settled(state, covered):
                 state.used = False
                 turn.append(oid)
             elif states.pop(oid).replicas is EQUAL:
@@ -84,3 +82,19 @@ class ObjectTable:
         self.newcomers = 0
         if evicted:
             self.versions.note(evicted)
+
+    def forget(self, is_obsolete: Callable[[ObjectState], bool]) -> None:
+        """Drop the states of objects that will not be needed again, and all versions."""
+        states, covered = self.states, self._unflushed.covered
+        for state in list(filter(is_obsolete, states.values())):
+            if _is_settled(state, covered):
+                del states[state.oid]
+        self._turn = deque(filter(states.__contains__, self._turn))
+        # A dropped state may have overruled an older version.
+        self.versions.clear()
+
+
+def _is_settled(state: ObjectState, covered: int) -> bool:
+    """Return whether an object is idle and durable, and its replicas are not known to differ."""
+    is_busy = state.opening or state.queue or state.writes or state.postponed
+    return not is_busy and state.flush < covered and state.replicas in (EQUAL, _UNKNOWN)

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 import trio
 
-from sheepfs.core.geometry import map_object
+from sheepfs.core.geometry import index_of, is_map_object, map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
-from sheepfs.replication.object_writes import Housekeeping
+from sheepfs.replication.object_writes import Housekeeping, ObjectState
 from sheepfs.replication.replicator import Replicator
 from sheepfs.runtime.callbacks import completion
 from sheepfs.runtime.tasks import plain_errors
@@ -79,7 +79,8 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
 
 async def _freeze(held: Attached, begin: Begin, commit: Commit, together: Together) -> None:
     held.has_unused_next = True
-    upcoming, target = await begin(held.open_layer)
+    frozen = held.open_layer
+    upcoming, target = await begin(frozen)
     # Wait for the slowest VDI here, where that blocks no writes.
     await together.meet()
     async with held.flusher.paused():
@@ -95,6 +96,20 @@ async def _freeze(held: Attached, begin: Begin, commit: Commit, together: Togeth
         if target:
             await copy_maps(held.replicator, held.map.layer, target, maps)
     await commit(Captured(size, target, maps, allocated, upcoming))
+    _forget_replaced(held, frozen)
+
+
+def _forget_replaced(held: Attached, frozen: int) -> None:
+    """Forget the objects of earlier layers that the disk no longer has.
+
+    Each snapshot leaves more of them, so even a small disk would fill its table.
+    """
+
+    def is_replaced(state: ObjectState) -> bool:
+        is_gone = state.layer < frozen and held.map.get(index_of(state.oid)) != state.layer
+        return is_gone and not is_map_object(state.oid)
+
+    held.replicator.table.forget(is_replaced)
 
 
 async def _keep_drafts(held: Attached) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from fakes.static_mount import LAYER
 from fakes.waiting import wait_until
-from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, is_map_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator, versions
 from unit.sheepfs.volume.cached_writes import BLOCK, written_once
@@ -72,6 +72,20 @@ async def test_an_evicted_object_is_not_asked_for(tmp_path, monkeypatch):
         for _ in range(2):
             await write_each(mount)
             assert len(mount.held.replicator.objects) < OBJECTS / 2
+        assert not asked
+
+
+async def test_snapshots_leave_only_the_objects_that_may_still_be_copied(tmp_path):
+    async with written_once(tmp_path) as (cluster, mount):
+        await write_each(mount)
+        asked = count_stats(cluster)
+        for _ in range(4):
+            await mount.snapshot()
+            await write_each(mount, OBJECTS // 2)
+        await mount.snapshot()
+        known = [oid for oid in mount.held.replicator.objects if not is_map_object(oid)]
+        assert len(known) == OBJECTS
+        await write_each(mount)
         assert not asked
 
 
