@@ -84,14 +84,13 @@ class ObjectTable:
             self.versions.note(evicted)
 
     def forget(self, is_obsolete: Callable[[ObjectState], bool]) -> None:
-        """Drop the states of objects that will not be needed again, and all versions."""
+        """Drop the states of objects that will not be needed again, and their versions."""
         states, covered = self.states, self._unflushed.covered
         for state in list(filter(is_obsolete, states.values())):
             if _is_settled(state, covered):
                 del states[state.oid]
+                self.versions.drop(state.oid)  # The state may have overruled an older version.
         self._turn = deque(filter(states.__contains__, self._turn))
-        # A dropped state may have overruled an older version.
-        self.versions.clear()
 
 
 def _is_settled(state: ObjectState, covered: int) -> bool:

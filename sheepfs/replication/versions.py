@@ -64,6 +64,11 @@ class Versions:
             # A list may be older than a write.
             pages[number][entry] = max(pages[number][entry], version)
 
+    def drop(self, oid: int) -> None:
+        """Forget an object's version."""
+        if page := self._pages.get(oid // PAGE_OBJECTS):
+            page[oid % PAGE_OBJECTS] = 0
+
     def missed(self, oid: int, find_equal: FindEqual) -> None:
         """A write has to ask for a version; if that is frequent, list the object's neighbours."""
         if len(self._misses) >= MOST_RUNS:

@@ -89,6 +89,28 @@ async def test_snapshots_leave_only_the_objects_that_may_still_be_copied(tmp_pat
         assert not asked
 
 
+async def test_an_evicted_object_is_not_asked_for_after_a_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr(replicator, "KNOWN_OBJECTS", 2)
+    async with written_once(tmp_path) as (cluster, mount):
+        await write_each(mount)
+        for _ in range(2):
+            await mount.snapshot()
+            asked = count_stats(cluster)
+            await write_each(mount)
+            assert not [oid for oid in asked if not is_map_object(oid)]
+
+
+async def test_a_forgotten_object_leaves_no_older_version(tmp_path):
+    async with attached_again(tmp_path) as (_, mount, table):
+        await write_each(mount)
+        assert 0 < table.get(LAST) < mount.held.replicator.objects[LAST].version
+        await mount.snapshot()
+        await write_each(mount)
+        await mount.snapshot()
+        assert LAST not in mount.held.replicator.objects
+        assert not table.get(LAST)
+
+
 @pytest.mark.parametrize("how", ["newer", "missing"])
 async def test_replicas_that_differ_are_not_taken_from_a_list(tmp_path, how):
     async with attached_again(tmp_path) as (cluster, mount, table):
