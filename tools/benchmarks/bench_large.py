@@ -14,7 +14,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from benchmarks.bench_copying import CopyingTestbed
 from benchmarks.cold_testbed import COPIES, PATIENCE_S, wait_slowly
 from benchmarks.machine_counters import peak_mib, peak_mib_until_exit, processor_s, reset_peak
-from benchmarks.memory_limits import within_memory
+from benchmarks.memory_limits import own_group
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -35,8 +35,8 @@ OVERWRITTEN_SHARE = 1 / 64
 COMPRESSION = 8
 """A block repeats its random bytes so often, so that the backup fits beside the three copies."""
 GROUPS = 256
-MEMORY_BYTES = 2 << 30
-"""For all programs and their page cache. With more, only the large disk would cause evictions."""
+CACHE_BYTES = 1 << 30
+"""The page cache of each step. With much more, only the large disk would fill it."""
 NOISE = 1.25
 """A step may seem to grow by so much more than the data, since each is measured only once."""
 SLOWEST_BYTES_PER_S = 10 << 20
@@ -83,7 +83,9 @@ class Life(CopyingTestbed):
         costs: of the steps so far, by their titles.
     """
 
-    def __init__(self, directory: Path, size_bytes: int) -> None:
+    def __init__(
+        self, directory: Path, size_bytes: int, allow_memory: Callable[[int], None]
+    ) -> None:
         super().__init__(directory, size_bytes, encrypted=True, groups=GROUPS)
         self.costs: dict[str, Cost] = {}
         self._disk, self._snapshot = self.near / "vm.raw", self.near / "vm@old.raw"
@@ -91,6 +93,7 @@ class Life(CopyingTestbed):
         self._changed = Random(0).sample(pieces, round(len(pieces) * OVERWRITTEN_SHARE))
         self._patience_s = PATIENCE_S + size_bytes / SLOWEST_BYTES_PER_S
         self._command_mib = 0.0
+        self._allow_memory = allow_memory
 
     def live(self) -> None:
         """Run all steps."""
@@ -168,6 +171,7 @@ class Life(CopyingTestbed):
         self.settle()
         self.sync()
         self.evict()
+        self._allow_memory(CACHE_BYTES)
         nodes = [pid for node in self.nodes.values() if (pid := node.pid)]
         mounts = [pid for mount in self.mounts.values() if (pid := mount.pid)]
 
@@ -206,12 +210,13 @@ def measure(small_bytes: int, large_bytes: int, directory: Path) -> dict[str, An
     costs = []
     for size_bytes in (small_bytes, large_bytes):
         say(f"a disk of {format_size(size_bytes)}")
-        life = Life(directory / "cluster", size_bytes)
-        try:
-            life.start()
-            life.live()
-        finally:
-            life.destroy()
+        with own_group() as allow_memory:
+            life = Life(directory / "cluster", size_bytes, allow_memory)
+            try:
+                life.start()
+                life.live()
+            finally:
+                life.destroy()
         costs.append(life.costs)
     small, large = costs
     ratio = large_bytes / small_bytes
@@ -255,8 +260,7 @@ def main() -> int:
     results: dict[str, Any] = {}
 
     def measure_and_keep(directory: Path) -> dict[str, Any]:
-        with within_memory(MEMORY_BYTES):
-            results.update(measure(arguments.small, arguments.size, directory))
+        results.update(measure(arguments.small, arguments.size, directory))
         return results
 
     code = run_in(place, measure_and_keep, table, arguments.json)

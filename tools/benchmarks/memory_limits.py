@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.control_groups import ROOT, group_of, remove_group
 from sheepctl.quickstart.processes import StartError
+
+_UNLIMITED = 1 << 60
 
 
 def _parent_and_setting() -> tuple[Path, str]:
@@ -45,12 +47,23 @@ def limited_memory(limit_bytes: int) -> Iterator[list[str]]:
 
 
 @contextmanager
-def within_memory(limit_bytes: int) -> Iterator[None]:
-    """Have this process share a limit with the programs that it starts, and ends, meanwhile."""
-    before = group_of("memory").path
-    with _new_group(limit_bytes) as group:
+def own_group() -> Iterator[Callable[[int], None]]:
+    """Put this process, and the programs that it starts and ends meanwhile, into one group.
+
+    Yields:
+        A function that leaves the group so many bytes beyond what its programs have allocated.
+    """
+    before = group_of("memory")
+    _, setting = _parent_and_setting()
+    allocated = "rss" if before.version == 1 else "anon"
+
+    def allow(more_bytes: int) -> None:
+        figures = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        (group / setting).write_text(str(int(figures[allocated]) + more_bytes))
+
+    with _new_group(_UNLIMITED) as group:
         (group / "cgroup.procs").write_text(str(os.getpid()))
         try:
-            yield
+            yield allow
         finally:
-            (before / "cgroup.procs").write_text(str(os.getpid()))
+            (before.path / "cgroup.procs").write_text(str(os.getpid()))
