@@ -6,6 +6,7 @@ VM comes and goes, and one node restarts. So nothing has a reason to grow.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections import Counter
@@ -33,6 +34,8 @@ VMS = {
 RESTARTED_NODES = (2, 3)
 """Node 1 runs throughout, so it is the one that shows a leak."""
 COMPACTION = "--auto-compaction-retention="
+PASSING_KEYS = ("trash", "reclaim")
+"""Kinds of keys in etcd that stand for unfinished work."""
 
 
 class Site(Testbed):
@@ -99,19 +102,39 @@ class Site(Testbed):
         return set(self.sheepctl("backup", "list", "nas", "--ids").stdout.split())
 
     def figures(self) -> Figures:
-        """Return what etcd stores, and what each program holds that is never restarted."""
-        figures = trio.run(self._etcd_figures)
+        """Return the size of etcd's file, and what each program holds that is never restarted."""
         database = self.directory / "etcd/member/snap/db"
-        figures["KiB of etcd", "its file"] = database.stat().st_size >> 10
+        figures = Counter({("KiB of etcd", "its file"): database.stat().st_size >> 10})
         lasting = (self.etcd, self.nodes[1], *self.mounts.values(), self.scheduler, self.alerts)
         for program in lasting:
             assert program.pid, f"{program.name} has ended{program.last_words()}"
             figures.update(_held_by(program.name, program.pid))
         return figures
 
-    async def _etcd_figures(self) -> Figures:
+    def etcd_at_rest(self) -> Figures:
+        """Return what etcd stores between two runs of the schedule, once all work is finished."""
+        figures = Figures()
+
+        def is_at_rest() -> bool:
+            nonlocal figures
+            self.sheepctl("trash", "purge", "--all", check=False)
+            if json.loads(self.sheepctl("alert", "list", "--json").stdout)["alerts"]:
+                return False
+            figures = trio.run(self._etcd_between_runs)
+            return bool(figures) and not any(figures["etcd keys", kind] for kind in PASSING_KEYS)
+
+        wait_for(is_at_rest, SETTLE_S, "the site to come to rest")
+        return figures
+
+    async def _etcd_between_runs(self) -> Figures:
+        """Return no figures during a run of the schedule."""
         async with connect_async(self.etcd_address, self.cluster, identity=self.identity) as client:
-            return await etcd_figures(client.session)
+            session = client.session
+            claims = session.keys.schedule_runs + "claims/"
+            before, _ = await session.store.list(claims)
+            figures = await etcd_figures(session)
+            after, _ = await session.store.list(claims)
+            return Figures() if before or after else figures
 
 
 def _held_by(name: str, pid: int) -> Figures:

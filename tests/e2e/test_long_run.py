@@ -39,13 +39,13 @@ def site(tmp_path):
         pytest.skip(reason)
     site = Site(tmp_path / "site")
     with ExitStack() as stack:
-        site.begin(stack, (MINUTES + 1) * MINUTE_S)
+        site.begin(stack, (MINUTES + 2) * MINUTE_S)
         yield site
 
 
 @only_at_full_length
 def test_nothing_grows_in_an_hour(site, tmp_path):
-    samples, points = [], set()
+    samples, periods, points = [], [], set()
     began = time.monotonic()
     for minute in range(MINUTES):
         site.run_short_lived_vm(minute)
@@ -57,8 +57,9 @@ def test_nothing_grows_in_an_hour(site, tmp_path):
         time.sleep(max(0, began + (minute + 1) * MINUTE_S - time.monotonic()))
         samples.append(site.figures())
         assert site.has_busy_vms(), f"the VMs ended in minute {minute}: {site.end_vms()}"
-    starts = range(0, MINUTES, PERIOD_MINUTES)
-    periods = [medians(samples[start : start + PERIOD_MINUTES]) for start in starts]
+        if len(samples) == PERIOD_MINUTES:
+            periods.append(medians(samples) + site.etcd_at_rest())
+            samples.clear()
     print_table(periods)
     print(f"{len(points)} backups; the longest wait of a VM was {site.end_vms():.1f} s")
 

@@ -1,5 +1,7 @@
 """`tools/bench large`: its judges, and every step on small disks."""
 
+import os
+
 import pytest
 
 from benchmarks.bench_large import PIECE, Cost, compare, measure, objects, summary, table
@@ -29,7 +31,7 @@ def test_a_lost_write_and_swapped_blocks_are_noticed(tmp_path):
 
 @in_soak
 def test_every_step_runs(tmp_path):
-    if reason := missing_for_mount():
+    if reason := missing_for_mount() or (os.geteuid() and "needs root"):
         pytest.skip(reason)
     steps = measure(OBJECT_SIZE, 4 * OBJECT_SIZE, tmp_path)["steps"]
     assert steps[-1]["step"] == "restore the changes"
