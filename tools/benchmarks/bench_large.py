@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.bench_copying import CopyingTestbed
@@ -37,8 +38,10 @@ COMPRESSION = 8
 GROUPS = 256
 CACHE_BYTES = 1 << 30
 """The page cache of each step. With much more, only the large disk would fill it."""
+SMALL_RUNS = 4
+"""A step of a few seconds can take twice as long in one run as in the next."""
 NOISE = 1.25
-"""A step may seem to grow by so much more than the data, since each is measured only once."""
+"""A step may seem to grow by so much more than the data, since the large disk runs only once."""
 SLOWEST_BYTES_PER_S = 10 << 20
 
 
@@ -185,6 +188,7 @@ class Life(CopyingTestbed):
         self._command_mib = 0.0
         began, before_s = time.monotonic(), used_s()
         yield
+        self.settle()  # Work that the nodes have put off belongs to the step, too.
         self.costs[title] = Cost(
             time.monotonic() - began,
             used_s() - before_s,
@@ -205,22 +209,29 @@ def summary(title: str, small: Cost, large: Cost, data_ratio: float) -> dict[str
     return {"step": title, "small": small._asdict(), "large": large._asdict(), "misses": misses}
 
 
-def measure(small_bytes: int, large_bytes: int, directory: Path) -> dict[str, Any]:
-    """Run the small disk, and then the large one."""
-    costs = []
-    for size_bytes in (small_bytes, large_bytes):
-        say(f"a disk of {format_size(size_bytes)}")
-        with own_group() as allow_memory:
-            life = Life(directory / "cluster", size_bytes, allow_memory)
-            try:
-                life.start()
-                life.live()
-            finally:
-                life.destroy()
-        costs.append(life.costs)
-    small, large = costs
-    ratio = large_bytes / small_bytes
-    steps = [summary(title, small[title], large[title], ratio) for title in small]
+def _costs_of(size_bytes: int, directory: Path) -> dict[str, Cost]:
+    say(f"a disk of {format_size(size_bytes)}")
+    with own_group() as allow_memory:
+        life = Life(directory / "cluster", size_bytes, allow_memory)
+        try:
+            life.start()
+            life.live()
+        finally:
+            life.destroy()
+    return life.costs
+
+
+def measure(
+    small_bytes: int, large_bytes: int, directory: Path, small_runs: int = SMALL_RUNS
+) -> dict[str, Any]:
+    """Run the large disk, and compare it with the mean of small ones before and after it."""
+    smalls = [_costs_of(small_bytes, directory) for _ in range(small_runs // 2)]
+    large = _costs_of(large_bytes, directory)
+    smalls += [_costs_of(small_bytes, directory) for _ in range(small_runs - len(smalls))]
+    steps = []
+    for title, cost in large.items():
+        small = Cost(*map(fmean, zip(*(run[title] for run in smalls), strict=True)))
+        steps.append(summary(title, small, cost, large_bytes / small_bytes))
     return {"small": small_bytes, "large": large_bytes, "steps": steps}
 
 

@@ -33,7 +33,7 @@ def test_a_lost_write_and_swapped_blocks_are_noticed(tmp_path):
 def test_every_step_runs(tmp_path):
     if reason := missing_for_mount() or (os.geteuid() and "needs root"):
         pytest.skip(reason)
-    steps = measure(OBJECT_SIZE, 4 * OBJECT_SIZE, tmp_path)["steps"]
+    steps = measure(OBJECT_SIZE, 4 * OBJECT_SIZE, tmp_path, small_runs=1)["steps"]
     assert steps[-1]["step"] == "restore the changes"
     assert all(step["large"]["node_mib"] > 0 for step in steps)
     assert list(tmp_path.iterdir()) == []
