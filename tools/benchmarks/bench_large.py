@@ -188,9 +188,10 @@ class Life(CopyingTestbed):
         self._command_mib = 0.0
         began, before_s = time.monotonic(), used_s()
         yield
-        self.settle()  # Work that the nodes have put off belongs to the step, too.
+        seconds = time.monotonic() - began
+        self.settle()  # The processor time includes work that the nodes have put off.
         self.costs[title] = Cost(
-            time.monotonic() - began,
+            seconds,
             used_s() - before_s,
             max(map(peak_mib, nodes)),
             max(map(peak_mib, mounts)),
