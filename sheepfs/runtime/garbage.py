@@ -38,5 +38,6 @@ async def _collect_regularly() -> None:
             full_at = trio.current_time() + pause_s / FULL_SHARE
             full_from_blocks = GROWTH * sys.getallocatedblocks() if pause_s > LONG_PAUSE_S else 0
         if full_from_blocks:
-            # Each turn counts towards Python's own full collection, which would then come hourly.
+            # Python starts a full collection itself after 50 partial ones, and this loop makes
+            # one each minute. Turn that off, or the long pause would come about every hour.
             gc.set_threshold(*gc.get_threshold()[:2], _NEVER)
