@@ -210,6 +210,19 @@ class Reclaimer:
                 self._failed.pop(family, None)
 
         await for_each(mark, chosen, FAMILIES_AT_ONCE)
+        try:
+            await self._sweep(ledger, marked, wanted)
+        except SheepError:
+            # The look took these disks from `pending`, so their requests would count as served.
+            for notes, verdicts in marked.items():
+                for each in verdicts:
+                    notes.want(each.disk)
+            raise
+
+    async def _sweep(
+        self, ledger: Ledger, marked: dict[FamilyLedger, list[Verdict]], wanted: dict[int, int]
+    ) -> None:
+        """Carry out the orders that are still safe, and end the requests that are served."""
         losses, cluster_map = await self._losses(), self._router.map
         before = self._protecting
         self._protecting = {loss.epoch for loss in losses if loss.protects_any(cluster_map)}

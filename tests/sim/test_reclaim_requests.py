@@ -3,10 +3,12 @@
 import trio
 
 from fakes.memory_etcd import FakeEtcd
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.geometry import data_object, map_object
 from sheepfs.core.kv import Put, Transaction
 from sim.stories import MIB, change, tell
 from storaged.space import delivery
+from storaged.space.reclaim import Reclaimer
 from storaged.space.removal import Removal
 
 
@@ -77,4 +79,34 @@ def test_space_is_freed_on_a_busy_shared_etcd_whose_history_is_denied(monkeypatc
 
     for name, method in {"replay": denied, "read": busy, "list": noted}.items():
         monkeypatch.setattr(FakeEtcd, name, method)
+    tell(story)
+
+
+def test_a_request_is_served_though_etcd_fails_after_the_maps_were_read(monkeypatch):
+    failures, losses = [], Reclaimer._losses
+
+    async def failing(self):
+        if failures:
+            raise failures.pop()
+        return await losses(self)
+
+    async def story(world, cluster):
+        catalog = cluster.catalog
+
+        async def reclaimed():
+            with trio.fail_after(30):
+                while await catalog.reclaim.all():
+                    await trio.sleep(0.1)
+
+        vdi = await catalog.vdis.create("v1.raw", 16 * MIB, 2)
+        await change(cluster, "v1.raw", 0, b"x" * 4096)
+        await cluster.snapshot(vdi.id, "a")
+        await reclaimed()
+        failures.append(UnreachableError("etcd has no leader"))
+        gone = await catalog.snapshots.delete("v1.raw", "a", 0)
+        await reclaimed()
+        assert not failures
+        assert await catalog.layers.family_of(gone.map) is None
+
+    monkeypatch.setattr(Reclaimer, "_losses", failing)
     tell(story)
