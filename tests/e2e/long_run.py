@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import time
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -22,6 +23,8 @@ from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import SETTLE_S, Mounted, run
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.admin.base.connection import connect_async
+from sheepfs.core.records import EventRecord
+from sheepfs.metadata.event_log import CAPACITY, WAITING, EventRecords
 
 DISK_MIB = 256
 VMS = {
@@ -60,6 +63,7 @@ class Site(Testbed):
         # Otherwise the restarting nodes would be held out, and their quarantine would only grow.
         self.sheepctl("node", "flapping", "--longest", "0")
         self.sheepctl("node", "quarantine", "--keep", "5m")
+        trio.run(self._fill_event_rings)
         disks = [(self.far if name == "remote" else self.near) / f"{name}.raw" for name in VMS]
         self.clone(self.full("template"), disks)
         target, key = self.directory / "backups", self.directory / "backups.key"
@@ -71,6 +75,17 @@ class Site(Testbed):
             wait_for(disk.exists, SETTLE_S, f"{disk} to appear")
             self._vms.append(start_fio(disk, block, runtime_s, f"{DISK_MIB}M", *options))
             stack.callback(end_fio, self._vms[-1])
+
+    async def _fill_event_rings(self) -> None:
+        """At this site's pace they would take hours to fill, and etcd would grow until then."""
+        text = "an earlier event, " + "as long as a usual one " * 5
+        other = EventRecord(0, time.time(), "node 1", "started", "info", text, {})
+        audited = EventRecord(0, time.time(), "root", "purged", "info", text, {})
+        async with connect_async(self.etcd_address, self.cluster, identity=self.identity) as client:
+            events = EventRecords(client.session.catalog.records)
+            for _ in range(CAPACITY // WAITING):
+                await events.add_audit([audited] * WAITING)
+                await events.add([other] * WAITING)
 
     def has_busy_vms(self) -> bool:
         return all(vm.poll() is None for vm in self._vms)
