@@ -28,12 +28,15 @@ from sheepfs.metadata.event_log import CAPACITY, WAITING, EventRecords
 
 DISK_MIB = 256
 VMS = {
-    "database": ("4k", "--iodepth=1", "--fsync=1", "--rate_iops=2000,150"),
-    "mail": ("16k", "--fsync=32", "--rate_iops=2000,300"),
-    "files": ("1M", "--iodepth=4", "--verify_backlog=32", "--rate_iops=64,4"),
-    "remote": ("64k", "--verify_backlog=256", "--rate_iops=1000,50"),
+    "database": ("4k", "--iodepth=1", "--fsync=1", "--rate_iops=400,100"),
+    "mail": ("16k", "--fsync=32", "--rate_iops=400,150"),
+    "files": ("1M", "--iodepth=4", "--verify_backlog=32", "--rate_iops=32,2"),
+    "remote": ("64k", "--verify_backlog=256", "--rate_iops=300,25"),
 }
-"""Disk -> fio's block size and options. The rates are those of reads, and of writes."""
+"""Disk -> fio's block size and options. The rates are those of reads, and of writes.
+
+They leave two slow cores time for the rest: recovery gives way to VMs, and would fall behind.
+"""
 RESTARTED_NODES = (2, 3)
 """Node 1 runs throughout, so it is the one that shows a leak."""
 COMPACTION = "--auto-compaction-retention="
