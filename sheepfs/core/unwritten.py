@@ -15,8 +15,9 @@ class Unwritten(NamedTuple):
     Attributes:
         is_resumed: all members have restarted.
         standby: those that were members when all went down, or have left after that outage.
-        unflushed: only a leader of an earlier release names any. It gives them a claim if they
-            return from a clean stop.
+        unflushed: those of `earlier` that have been down ever since. If one returns from a clean
+            stop, it has the unflushed writes too. Any others were named by a leader of release 0.4,
+            and have no claim.
         taken_over: the last epoch in which a former member took the group over; 0: never.
         behind: the last members that are behind (sheepfs.core.outage).
         earlier: those that left while another member kept all writes. They may lack unflushed ones,
@@ -43,7 +44,7 @@ class Unwritten(NamedTuple):
     @property
     def nodes(self) -> tuple[int, ...]:
         """All that may yet replace the `sync` members."""
-        return self.claimants + self.unflushed
+        return self.claimants + tuple(n for n in self.unflushed if n not in self.earlier)
 
 
 NO_MARK = Unwritten()

@@ -18,6 +18,7 @@ from storaged.leader.absence import next_former, with_returned
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.planner import Plans
 from storaged.leader.room_check import Forecast, RoomCheck
+from storaged.leader.standby import with_every_write
 from storaged.leader.view import Inputs, Joined, View
 
 Groups = tuple[PlacementGroup, ...]
@@ -47,6 +48,7 @@ def next_pools(
     renewed = _renewed(current, view, plans)
     forecast = None if inputs.usage is None else Forecast(current, inputs.usage, view)
     drafts = {}
+    lossless = {group for group in chosen if with_every_write(current, group, view.runs)}
     for pool, groups in current.pools.items():
         if pool not in renewed:
             own = view.of_pool(pool)
@@ -54,6 +56,8 @@ def next_pools(
             complete = _complete(current, pool, own, inputs.joined)
             needed = current.needed(pool)
             standings = _standings(groups, pool, needed, own, complete, chosen, places)
+            for pg in [pg for pg in standings if (pool, pg) in lossless]:
+                standings[pg] = replace(standings[pg], is_cut=False)
             drafts[pool] = _Draft(current, pool, own, standings, plans(pool), places, forecast)
     pending = [move for draft in drafts.values() for move in draft.pending()]
     under_way = [nodes for draft in drafts.values() for nodes in draft.under_way()]

@@ -5,7 +5,9 @@ Always holds:
   again. The group's mark (sheepfs.core.unwritten) names such nodes. It ends when a member asks for
   that, which it does before the first write or flush.
 - A former member takes over only if it is current, and the group may then resume
-  (sheepfs.core.outage).
+  (sheepfs.core.outage). Holders are then told that their unflushed writes may be lost.
+- One exception: a member that left, and comes back for the first time from a clean stop, has those
+  writes too. If no `sync` member has them, it takes over at once, as if it had never left.
 - Older mounts flush without asking. While one may be at work, only an outage leaves claims: holders
   are then told that their unflushed writes may be lost, so no flush can cover these.
 """
@@ -33,6 +35,8 @@ class Runs(NamedTuple):
     aside: AbstractSet[int]
     """Sick ones, which are up only for single copies."""
     behind: AbstractSet[int]
+    intact: AbstractSet[int]
+    """Those that have not restarted, or have after a clean stop."""
 
 
 def successors(
@@ -50,12 +54,25 @@ def successors(
     for (pool, pg), mark in current.unwritten.items():
         sync = current.pools[pool][pg].sync
         cannot_peer = mark.is_resumed and len(sync) == 1 and sync[0] in runs.behind
-        if cannot_peer or gone.issuperset(sync) or (pool, pg) in given_up:
+        if complete := with_every_write(current, (pool, pg), runs):
+            found[pool, pg] = complete[0]
+        elif cannot_peer or gone.issuperset(sync) or (pool, pg) in given_up:
             valid = _without_unguarded(mark, sync, unguarded)
             back = [n for n in valid.claimants if n in usable]
             if back and _can_resume(valid, sync, runs):
                 found[pool, pg] = back[0]
     return found
+
+
+def with_every_write(current: ClusterMap, group: Group, runs: Runs) -> list[int]:
+    """Return the former members that can take a group over without a loss, if it needs one."""
+    pool, pg = group
+    sync, mark = current.pools[pool][pg].sync, current.mark(pool, pg)
+    restarted = runs.intact - runs.same - runs.aside - runs.behind
+    if restarted.isdisjoint(mark.unflushed) or not runs.intact.isdisjoint(sync):
+        return []
+    valid = _without_unguarded(mark, sync, _unguarded(current))
+    return [n for n in valid.unflushed if n in restarted]
 
 
 def _can_resume(mark: Unwritten, sync: Collection[int], runs: Runs) -> bool:
@@ -90,7 +107,9 @@ def next_marks(
                 continue
             mark = _without_unguarded(current.mark(pool, pg), old.sync, unguarded)
             is_writable = following.writable(pool, pg)
-            if (pool, pg) in chosen:
+            if (pool, pg) in chosen and new.lost == old.lost:
+                mark = mark._replace(taken_over=current.epoch + 1)
+            elif (pool, pg) in chosen:
                 if chosen[pool, pg] not in mark.claimants or not _can_resume(mark, old.sync, runs):
                     continue  # An operator has accepted a loss, so no other node counts.
                 if chosen[pool, pg] in mark.earlier:
@@ -123,12 +142,14 @@ def _with_leavers(
     else:
         # A node whose copy has moved elsewhere is free to delete it.
         leavers = tuple(n for n in old.sync if n not in runs.same or n in new.members)
-        mark = mark._replace(earlier=mark.earlier + leavers)
+        mark = mark._replace(earlier=mark.earlier + leavers, unflushed=mark.unflushed + leavers)
     has_restarted = runs.same.isdisjoint(new.sync) and not runs.live.isdisjoint(new.sync)
     return mark._replace(
         is_resumed=mark.is_resumed or has_restarted,
         standby=tuple(n for n in mark.standby if n in known and n not in new.sync),
         earlier=tuple(n for n in mark.earlier if n in known and n not in new.sync),
+        # The map names a node's last run. Once that is a later one, its end says nothing.
+        unflushed=tuple(n for n in mark.unflushed if n not in runs.live),
     )
 
 
@@ -161,7 +182,9 @@ def _unguarded(cluster_map: ClusterMap) -> set[int]:
 def _without_unguarded(mark: Unwritten, sync: Collection[int], unguarded: set[int]) -> Unwritten:
     """Drop the claims that an older program may have ignored."""
     is_guarded = unguarded.isdisjoint((*sync, *mark.claimants))
-    return mark._replace(unflushed=(), earlier=mark.earlier if is_guarded else ())
+    earlier = mark.earlier if is_guarded else ()
+    unflushed = tuple(n for n in mark.unflushed if n in earlier)
+    return mark._replace(unflushed=unflushed, earlier=earlier)
 
 
 def _with_behind(mark: Unwritten, group: PlacementGroup, runs: Runs) -> Unwritten:

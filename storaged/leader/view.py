@@ -127,7 +127,7 @@ class View:
     @property
     def runs(self) -> Runs:
         """The part that standbys depend on."""
-        return Runs(self.live, self.same, self.aside, self.behind)
+        return Runs(self.live, self.same, self.aside, self.behind, self.intact)
 
     def of_pool(self, copies: int) -> View:
         """Return what applies to the groups of one pool."""

@@ -136,6 +136,45 @@ def test_nodes_that_lose_power_seconds_apart_resume_without_the_last_one(nodes):
     tell(story, groups=2, nodes=nodes, as_it_is=True)
 
 
+@gate_cases("3")
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_no_write_is_reported_lost_if_the_last_of_nodes_that_stop_in_turn_stays_away(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        *others, last = world.nodes
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            await end(world.nodes, "stop in turn")
+            await start(others)
+            await completion(volume.flush)
+        assert await content(cluster) == [LATER, NEW, NEW]
+        await start([last])
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+def test_a_takeover_after_a_clean_stop_keeps_the_fence_that_only_the_last_node_had():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, last = world.nodes
+        await end([first], "stop")
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            vdi, token, pool = volume.record.id, volume.attachment.token, volume.record.copies
+            await end([last])
+            await start([first])
+            await write(volume, 0, LATER)
+            await completion(volume.flush)
+            assert not world.map().last_outage
+            with pytest.raises(FencedError):
+                await is_token_accepted(cluster.router, vdi, token - 1, pool)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_nodes_that_missed_only_a_flush_take_nothing_over(nodes):
     async def story(world, cluster):

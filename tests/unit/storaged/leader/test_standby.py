@@ -161,7 +161,31 @@ def test_nodes_that_an_earlier_release_named_as_unflushed_have_no_claim():
 
 
 def test_a_mark_is_stored_so_that_earlier_releases_skip_its_last_list():
-    assert b'"unwritten":{"3":[[3,0,false,[],[],0,[],[3,2]]]}' in in_turn().encoded
+    assert b'"unwritten":{"3":[[3,0,false,[],[3,2],0,[],[3,2]]]}' in in_turn().encoded
+
+
+def after_clean_stop(current, node, run, others=None):
+    """Return the map after a node has returned from a clean stop, and the peer wait is over."""
+    ended = {(node, current.nodes[node].incarnation)}
+    return step(current, (others or {}) | running(node, run=run), ended=ended, late={1})
+
+
+def test_a_member_that_left_by_a_clean_stop_takes_over_without_a_loss():
+    after = after_clean_stop(in_turn(), 2, run=2)
+    (group,), mark = after.pools[3], after.mark(3, 0)
+    assert (group.sync, group.lost, group.changed) == ((2,), 0, after.epoch)
+    # It must peer and read the fences, and no flush may rely on the others.
+    assert (mark.is_resumed, mark.taken_over, set(mark.earlier)) == (True, after.epoch, {1, 3})
+
+
+def test_a_member_that_left_by_a_clean_stop_displaces_none_that_runs_on():
+    assert after_clean_stop(in_turn(), 2, run=2, others=running(1)).pools[3][0].sync == (1,)
+
+
+def test_a_clean_stop_does_not_make_up_for_an_earlier_crash():
+    crashed = step(step(in_turn(), running(2, run=2)), {})
+    after = after_clean_stop(crashed, 2, run=3, others=running(3, run=2))
+    assert after.pools[3][0].lost == after.epoch
 
 
 class Model:
@@ -229,6 +253,7 @@ class Model:
         if self.group.lost != before.lost:
             self.written, self.is_dirty, self.dirty = set(self.flushed), False, set()
         assert self.flushed.issuperset(self.group.sync)
+        assert self.written.issuperset(n for n in self.group.sync if n in self.records)
 
 
 @slow

@@ -33,6 +33,8 @@ class State(NamedTuple):
     """The `sync` members whose crash or stop the leader has not acted upon yet."""
     stopped: frozenset = NONE
     """Those of them that stopped cleanly."""
+    rested: frozenset = NONE
+    """Those that left earlier, whose run at that time stopped cleanly, and that have not crashed."""
     is_peering: bool = False
     behind: frozenset = NONE
     unflushed: frozenset = NONE
@@ -70,7 +72,8 @@ class State(NamedTuple):
         )
 
     def without_mark(self):
-        return self._replace(standby=NONE, earlier=NONE, is_resumed=False, complete=self.sync)
+        unmarked = self._replace(standby=NONE, earlier=NONE, rested=NONE, is_resumed=False)
+        return unmarked._replace(complete=self.sync)
 
 
 class Violation(AssertionError):
@@ -105,6 +108,10 @@ class Rule:
 
     def has_lost_nothing(self, state):
         return state.stopped & state.up
+
+    def has_every_write(self, state):
+        """Return the former members that may take over without a word to the holder."""
+        return state.rested & state.up
 
     def is_behind(self, has_gap, ends_before_record):
         return has_gap or ends_before_record
@@ -214,7 +221,7 @@ class Model:
                 unlogged=state.unlogged - {n},
             )
             yield f"{n} stops", down._replace(stopped=state.stopped | (down.ended - state.ended))
-            crashed = down._replace(stopped=state.stopped - {n})
+            crashed = down._replace(stopped=state.stopped - {n}, rested=state.rested - {n})
             yield f"{n} crashes", crashed
             if n in state.unlogged:
                 older = state.copies[n] - {version(state.copies[n])}
@@ -240,6 +247,7 @@ class Model:
         is_behind = self.rule.is_behind(has_gap, state.is_recorded)
         return state.with_copy({VICTIM}, copy)._replace(
             stopped=state.stopped - {VICTIM},
+            rested=state.rested - {VICTIM},
             behind=frozenset({VICTIM}) if is_behind else NONE,
             is_unnoticed=not (has_gap or state.is_recorded),
             faults=state.faults + 1,
@@ -252,6 +260,14 @@ class Model:
         if state.ended and stayed:
             yield f"{sorted(stayed)} stay", self._with_only(state, stayed)
             return
+        for n in self.rule.has_every_write(state) if state.ended else ():
+            member = state._replace(
+                sync=state.sync | {n},
+                ended=state.ended | {n},
+                earlier=state.earlier - {n},
+                rested=state.rested - {n},
+            )
+            yield f"{n} takes over without a loss", self._with_only(member, frozenset({n}))
         chosen = state.ended & state.up
         is_stuck = not state.is_serving and not state.sync & self.rule.sources(state)
         if is_stuck and self.rule.resumes(state, True):
@@ -260,6 +276,7 @@ class Model:
             earlier = NONE if n in state.earlier else state.earlier
             roles = {"sync": frozenset({n}), "standby": state.last - earlier - {n}}
             after = state._replace(**roles, earlier=earlier, ended=NONE, stopped=NONE)
+            after = after._replace(rested=state.rested & earlier)
             if self.rule.resumes(state, True) and not self.rule.resumes(after, True):
                 raise Violation("the group waits needlessly")
             # The holder is told that its unflushed writes may be lost.
@@ -274,7 +291,9 @@ class Model:
         if state.is_resumed:
             state = state._replace(standby=state.standby | leavers)
         else:
-            state = state._replace(earlier=state.earlier | self.rule.claims_of(leavers))
+            claimants = self.rule.claims_of(leavers)
+            rested = state.rested | (claimants & state.stopped)
+            state = state._replace(earlier=state.earlier | claimants, rested=rested)
         state = state._replace(sync=stayed, ended=NONE, stopped=NONE)
         if has_restarted:
             state = state._replace(is_resumed=True, is_peering=len(stayed) == 1)
@@ -315,6 +334,7 @@ class Model:
                 sync=state.sync | {n},
                 standby=state.standby - {n},
                 earlier=state.earlier - {n},
+                rested=state.rested - {n},
                 behind=state.behind - {n},
                 complete=state.complete | {n},
                 is_unnoticed=state.is_unnoticed and n != VICTIM,

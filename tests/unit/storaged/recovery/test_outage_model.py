@@ -9,10 +9,11 @@ UNDONE, BAD = "a flushed write is undone", "a member serves a bad copy"
 UNTOLD, CHANGED = "its holder is not told", "bytes change"
 BROKEN = {
     "claims: a member that leaves has none": ("claims_of", lambda _: frozenset(), 2, "needlessly"),
-    "claims: a write ends none": ("before_write", lambda s: s, 2, UNDONE),
+    "claims: a write ends none": ("before_write", lambda s: s, 2, UNTOLD),
     "claims: a flush ends none": ("before_flush", lambda s: s, 2, UNDONE),
     "claims: a resync ends none": ("before_resync", lambda s: s, 2, CHANGED),
     "a crash passes for a stop": ("has_lost_nothing", lambda s: s.ended & s.up, 1, UNTOLD),
+    "any former member has every write": ("has_every_write", lambda s: s.earlier & s.up, 2, UNTOLD),
     "1: no position is recorded": ("is_behind", lambda gap, short: gap, 1, UNDONE),
     "1: a gap is ignored": ("is_behind", lambda gap, short: short, 1, BAD),
     "2: any member is a source": ("sources", lambda state: state.last & state.up, 2, BAD),
