@@ -63,7 +63,7 @@ from storaged.leader.nodes import admitted, next_nodes, without_removed
 from storaged.leader.planner import Plans
 from storaged.leader.reachability import Run
 from storaged.leader.relief import stalled_nodes
-from storaged.leader.standby import next_marks, successors
+from storaged.leader.standby import next_marks, successors, with_every_write
 from storaged.leader.view import Inputs, View
 from storaged.leader.view import Joined as Joined
 
@@ -98,7 +98,8 @@ def next_map(before: ClusterMap, inputs: Inputs, plans: Plans) -> ClusterMap | N
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class), of_class=of_class)
     words = _words(current, live, view, inputs.accepted)
     chosen = _with_successors(ruled, view, inputs.late, words)
-    pools = next_pools(current, view, inputs, chosen, plans)
+    lossless = {g for g, node in chosen.items() if node in with_every_write(ruled, g, view.runs)}
+    pools = next_pools(current, view, inputs, chosen, plans, lossless)
     pools = dict(sorted((pools | _new_pools(ruled, view, inputs, plans)).items()))
     holders, filled = _shard_holders(nodes, view, given_up), _filled(current, view, inputs.joined)
     cold = next_cold_pools(replace(ruled, pools=pools), inputs, holders, filled, plans, view.absent)

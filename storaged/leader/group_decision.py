@@ -18,7 +18,6 @@ from storaged.leader.absence import next_former, with_returned
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.planner import Plans
 from storaged.leader.room_check import Forecast, RoomCheck
-from storaged.leader.standby import with_every_write
 from storaged.leader.view import Inputs, Joined, View
 
 Groups = tuple[PlacementGroup, ...]
@@ -42,13 +41,21 @@ class _Standing:
 
 
 def next_pools(
-    current: ClusterMap, view: View, inputs: Inputs, chosen: Chosen, plans: Plans
+    current: ClusterMap,
+    view: View,
+    inputs: Inputs,
+    chosen: Chosen,
+    plans: Plans,
+    lossless: Collection[tuple[int, int]] = (),
 ) -> dict[int, Groups]:
-    """Return the next groups of all existing pools."""
+    """Return the next groups of all existing pools.
+
+    Args:
+        lossless: the groups whose chosen node has every acknowledged write.
+    """
     renewed = _renewed(current, view, plans)
     forecast = None if inputs.usage is None else Forecast(current, inputs.usage, view)
     drafts = {}
-    lossless = {group for group in chosen if with_every_write(current, group, view.runs)}
     for pool, groups in current.pools.items():
         if pool not in renewed:
             own = view.of_pool(pool)

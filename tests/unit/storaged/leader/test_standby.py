@@ -182,6 +182,16 @@ def test_a_member_that_left_by_a_clean_stop_displaces_none_that_runs_on():
     assert after_clean_stop(in_turn(), 2, run=2, others=running(1)).pools[3][0].sync == (1,)
 
 
+def test_a_loss_is_recorded_if_the_member_that_stopped_cleanly_returns_as_an_older_release():
+    current = step(in_turn(), empty := running(4, run=2))
+    accepted = AcceptedLoss.of(99, {(3, 0): (4, empty[4].incarnation)})
+    older = {2: replace(running(2, run=2)[2], features=FEATURES.replace(CLAIMS, ""))}
+    ended = {(2, current.nodes[2].incarnation)}
+    after = step(current, empty | older, ended=ended, accepted=accepted)
+    (group,) = after.pools[3]
+    assert (group.sync, group.lost) == ((4,), after.epoch)
+
+
 def test_a_clean_stop_does_not_make_up_for_an_earlier_crash():
     crashed = step(step(in_turn(), running(2, run=2)), {})
     after = after_clean_stop(crashed, 2, run=3, others=running(3, run=2))
