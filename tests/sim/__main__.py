@@ -15,11 +15,13 @@ import argparse
 import gc
 import multiprocessing
 import os
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
 
 from sim import ageing, family, lanes, moves, segment_stores, sites
@@ -178,9 +180,8 @@ def main() -> int:
         if arguments.history:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
-        again = f"python -m sim {failed[0]}"
-        again += " --splitting" * size.splits + " --neighbours" * size.has_neighbour
-        again += " --classes" * size.has_classes
+        options = dropwhile(lambda word: not word.startswith("-"), sys.argv[1:])
+        again = shlex.join(["python", "-m", "sim", failed[0], *options])
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
     are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only

@@ -365,10 +365,12 @@ class Tolerated(Faults):
             await trio.sleep(RecoveryRecord().peer_wait_s + 10)
 
     async def restart_all(self) -> None:
-        """Stop all daemons in good order, and start them."""
-        self.say("stop all nodes")
+        """Stop all daemons in good order, together or in turn, and start them."""
+        apart_s = self.world.rng.choice((0, 1))
+        self.say(f"stop all nodes, {apart_s} s apart")
         with down(*self.world.nodes):
             async with trio.open_nursery() as nursery:
                 for node in self.world.nodes:
                     nursery.start_soon(node.stop)
+                    await trio.sleep(apart_s)
             await trio.sleep(self._some_time())
