@@ -34,7 +34,7 @@ class State(NamedTuple):
     stopped: frozenset = NONE
     """Those of them that stopped cleanly."""
     rested: frozenset = NONE
-    """Those that left earlier, whose run at that time stopped cleanly, and that have not crashed."""
+    """Those that left earlier, by a clean stop, and have not crashed since."""
     is_peering: bool = False
     behind: frozenset = NONE
     unflushed: frozenset = NONE
