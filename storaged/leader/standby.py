@@ -36,7 +36,7 @@ class Runs(NamedTuple):
     """Sick ones, which are up only for single copies."""
     behind: AbstractSet[int]
     intact: AbstractSet[int]
-    """Those that have not restarted, or have after a clean stop."""
+    """Those that have not restarted, and those that have restarted after a clean stop."""
 
 
 def successors(
@@ -108,6 +108,8 @@ def next_marks(
             mark = _without_unguarded(current.mark(pool, pg), old.sync, unguarded)
             is_writable = following.writable(pool, pg)
             if (pool, pg) in chosen and new.lost == old.lost:
+                # The successor has every write. The others may lack unflushed ones, so they must
+                # not become standbys. `taken_over` makes the successor read the fences from etcd.
                 mark = mark._replace(taken_over=current.epoch + 1)
             elif (pool, pg) in chosen:
                 if chosen[pool, pg] not in mark.claimants or not _can_resume(mark, old.sync, runs):
@@ -148,7 +150,8 @@ def _with_leavers(
         is_resumed=mark.is_resumed or has_restarted,
         standby=tuple(n for n in mark.standby if n in known and n not in new.sync),
         earlier=tuple(n for n in mark.earlier if n in known and n not in new.sync),
-        # The map names a node's last run. Once that is a later one, its end says nothing.
+        # A node that is back leaves this list. If it stops cleanly later, that does not show
+        # whether it had stopped cleanly or crashed when it left the group.
         unflushed=tuple(n for n in mark.unflushed if n not in runs.live),
     )
 
