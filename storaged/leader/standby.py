@@ -3,7 +3,7 @@
 Always holds:
 - A member that leaves keeps its claim until the group is written or flushed without it, or is whole
   again. The group's mark (sheepfs.core.unwritten) names such nodes. It ends when a member asks for
-  that, which it does before the first write or flush.
+  that, which it does before the first write or flush. Reclaim may ask too.
 - A former member takes over only if it is current, and the group may then resume
   (sheepfs.core.outage). Holders are then told that their unflushed writes may be lost.
 - One exception: a member that left, and comes back for the first time from a clean stop, has those

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.splitting import Group
 from storaged.replica.gate import Gate
 from storaged.replica.joining import JoinedGroup
@@ -22,6 +23,12 @@ AGAIN_S = 0.2
 REJOIN_S = 3.0
 """How long a read waits for standbys that are rejoining a group with too few members for writes.
 If it did not wait, the group would depend on this node alone for a moment."""
+
+
+def request_to_end_mark(cluster_map: ClusterMap, group: Group) -> JoinedGroup:
+    """Return what the leader is told. It lapses when the group's members change."""
+    pool, pg = group
+    return JoinedGroup(pool, pg, -cluster_map.pools[pool][pg].changed)
 
 
 class Activation:
@@ -48,8 +55,7 @@ class Activation:
         gate.on_refused_use = self._note
 
     def _request_for(self, group: Group) -> JoinedGroup:
-        pool, pg = group
-        return JoinedGroup(pool, pg, -self._gate.map.pools[pool][pg].changed)
+        return request_to_end_mark(self._gate.map, group)
 
     def _note(self, group: Group) -> None:
         self._refused_at.setdefault(self._request_for(group), trio.current_time())

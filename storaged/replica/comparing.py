@@ -255,7 +255,14 @@ class Comparing:
         check_token(header, self._fences.tokens)
         self._gate.check(header)
         self._gate.check_object(header)
-        self._requests.answer(client, header, self._repair, hold=True)
+        if header.version:
+            self._requests.answer(client, header, self._expect)
+        else:
+            self._requests.answer(client, header, self._repair, hold=True)
+
+    async def _expect(self, client: Client, header: Header) -> None:
+        await self._trust.expect(header.oid, header.version)
+        client.reply(header)
 
     async def _repair(self, client: Client, header: Header) -> None:
         oid = header.oid

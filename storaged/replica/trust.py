@@ -14,7 +14,13 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, Status
+from sheepfs.core.errors import (
+    CorruptError,
+    ObjectNotFoundError,
+    RecoveringError,
+    SheepError,
+    Status,
+)
 from sheepfs.core.geometry import describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
 from storaged.net.server import Client
@@ -143,6 +149,23 @@ class Trust:
             self._requests.after(*request, self.resyncer.resync, oid)
         else:
             self._missed.confirm(*request)
+
+    async def expect(self, oid: int, version: int) -> None:
+        """Make sure that this node does not join with an older copy than the sync members have.
+
+        Raises SheepError: it may join at any moment, and cannot get that version now.
+        """
+        local = self._local
+        async with self._requests.holding(oid):
+            if local.is_in_sync(oid) and local.version(oid) >= version:
+                return
+            join = local.joins.of(oid)
+            if local.joins.is_current(join) and not join.is_complete:
+                join.miss(oid, version)
+                return
+            await self.resyncer.resync(oid)
+            if local.version(oid) < version:
+                raise RecoveringError(f"{describe_oid(oid)} is not at version {version:x} yet")
 
     def confirm_deletion(self, header: Header, join: Join) -> None:
         """Keep this joining node from fetching an uncompared object whose DELETE it has accepted.

@@ -51,17 +51,21 @@ class Group:
 
 
 class Members:
-    """Asks the `sync` members of groups that this node is one of."""
+    """Asks the members of a group, which may include this node."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._gate = replica.gate
         self._peers = replica.peers
 
-    def _link(self, group: Group, node: int) -> Link:
-        """Return the link to a member, provided the group has not changed."""
+    def check_unchanged(self, group: Group) -> None:
+        """Raise NotNowError if the group has other members by now."""
         if self._gate.map.pools[group.pool][group.pg] != group.members:
             raise NotNowError("the group has changed")
+
+    def _link(self, group: Group, node: int) -> Link:
+        """Return the link to a member, provided the group has not changed."""
+        self.check_unchanged(group)
         return self._peers.link(node)
 
     async def _ask(
@@ -143,7 +147,22 @@ class Members:
         """
         if node == self._gate.node:
             await self._replica.trust.repair(oid, source)
-            await self._replica.durability.flush()
         else:
             await self._ask(group, node, Op.REPAIR, oid, flags=FLAG_FORWARD, span=source)
+        await self.flush(group, oid, node)
+
+    async def expect(self, group: Group, oid: int, node: int, version: int) -> None:
+        """Keep a joining node from joining with an older version than all `sync` members have."""
+        if node == self._gate.node:
+            await self._replica.trust.expect(oid, version)
+        else:
+            # The flag is for earlier releases, which ignore the version and copy the object now.
+            await self._ask(group, node, Op.REPAIR, oid, flags=FLAG_FORWARD, version=version)
+        await self.flush(group, oid, node)
+
+    async def flush(self, group: Group, oid: int, node: int) -> None:
+        """Make a member's copy durable."""
+        if node == self._gate.node:
+            await self._replica.durability.flush()
+        else:
             await self._ask(group, node, Op.FLUSH, oid, version=layer_of(oid))

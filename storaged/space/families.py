@@ -5,13 +5,14 @@ from __future__ import annotations
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
 from storaged.scrub.mapreading import MapReading
+from storaged.space.final_maps import FinalMaps
 from storaged.space.live import Family, Live, References
 
 
 class FamilyReading:
     """Reads all maps of a family, as a storage daemon."""
 
-    def __init__(self, catalog: Catalog, maps: MapReading) -> None:
+    def __init__(self, catalog: Catalog, maps: MapReading | FinalMaps) -> None:
         self._catalog = catalog
         self._maps = maps
 

@@ -40,6 +40,11 @@ class Ordered(NamedTuple):
     """The ids of all that it kept, packed; None if they are many."""
 
 
+def _is_attach(old: Entry, new: Entry) -> bool:
+    """Return whether a clean disk was attached. Only one copy of its map may have been read."""
+    return bool(old.vdi and new.vdi and old.vdi.clean and not new.vdi.clean)
+
+
 class FamilyLedger:
     """The notes on one family."""
 
@@ -78,7 +83,8 @@ class FamilyLedger:
             self.building.add(layer)
         if entry.kind is Kind.MAP:
             others = self.maps.setdefault(layer, [])
-            if all(other.disk != entry.disk for other in others):
+            is_new = all(other.disk != entry.disk for other in others)
+            if is_new or any(_is_attach(other, entry) for other in others):
                 self.unread[layer] = self.index.revision
             others.append(entry)
             self.open.update(entry.open)

@@ -133,6 +133,7 @@ class Marking:
 
         These are the maps that were unread or being built when the last VDI's map had been read.
         Later ones can only have copied from those, so a stream of snapshots does not hold this up.
+        A map counts as unread again when its clean disk is attached.
         """
         notes, escapes, awaited = self._notes, -1, set[int]()
         give_up = trio.current_time() + BUILDING_PATIENCE_S

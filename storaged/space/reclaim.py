@@ -3,7 +3,8 @@
 Always holds:
 - An object is removed only if its layer was frozen before the first map was read, and no root's map
   named it (marking.py; docs/internals/snapshots.md says why that needs no lock).
-- If a map may be changing, or its replicas may differ, a reference in any replica counts.
+- If a map may be changing, or its replicas may differ, a reference in any replica counts. What
+  was read of such a map is made final first (final_maps.py).
 - A map that cannot be read stops the family's reclaim: what it names is unknown.
 - After an accepted loss of maps, the layers that the lost maps may name are left alone.
 - Nothing is freed if etcd was restored from older data: it would miss references.
@@ -102,6 +103,7 @@ class Reclaimer:
         self._again: dict[int, _Retry] = {}
         """By family with disks that wait for nodes."""
         self._served: dict[int, float] = {}
+        self._family_complaint = Complaint()
 
     async def run(self) -> None:
         """Handle reclaim requests while this daemon leads."""
@@ -204,7 +206,8 @@ class Reclaimer:
                 marking = Marking(self._catalog.roots, self._families, ledger, notes)
                 marked[notes] = await marking.run()
             except SheepError as error:
-                log.warning("reclaim of family %#x waits: %s", family, error)
+                if self._family_complaint.due():
+                    log.warning("reclaim of family %#x waits: %s", family, error)
                 self._failed[family] = wanted[family], trio.current_time() + RETRY_S
             else:
                 self._failed.pop(family, None)
