@@ -5,7 +5,7 @@ Always holds:
   get it before the object counts as open. Within a version, one lineage never overrules two equal.
 - Joining members have no vote. If members differ, joining ones get the chosen copy as well, or
   learn that they lack it. So none becomes a `sync` member with a write that was undone, or without
-  one that was kept.
+  one that was kept. After a holder's unclean end, a joining member may be the only one to differ.
 - A copy that cannot be read completely is never chosen (I11). Any other copy of a `sync` member
   will do, because they differ only in writes that were not acknowledged.
 - After a holder's unclean end, a member flushes before its version counts. Otherwise an outage
@@ -141,9 +141,24 @@ class Resyncer:
         told = dict(await gather(lambda node: self._stat_many(node, by_node[node]), list(by_node)))
         equal: dict[int, int] = {}
         for (pool, pg), group in groups.items():
+            agreed = _agreed(by_group[pool, pg], [told[node] for node in group.sync])
+            for oid in await self._doubted(group.joining, agreed):
+                del agreed[oid]
             if self._router.map.pools[pool][pg] == group:
-                equal |= _agreed(by_group[pool, pg], [told[node] for node in group.sync])
+                equal |= {oid: version for oid, (version, _) in agreed.items()}
         return equal
+
+    async def _doubted(self, joining: Sequence[int], agreed: _Stamps) -> set[int]:
+        """Return the objects of which a joining node may count another copy as in sync.
+
+        The last write of a holder that died may have reached only that node, or all but that one.
+        """
+        doubted: set[int] = set()
+        for node in joining if self.flushes_first and agreed else ():
+            told = await self._stat_many(node, list(agreed))
+            # Zeros stand for an object that the node has yet to compare.
+            doubted.update(oid for oid in agreed if told.get(oid) not in (agreed[oid], (0, 0)))
+        return doubted
 
     async def _stat_many(self, node: int, oids: Sequence[int]) -> _Stamps:
         """Return what a node has of some objects; nothing if it does not tell."""
@@ -186,7 +201,8 @@ class Resyncer:
         links = [link for node in sync if (link := router.link(node))]
         if len(links) < len(sync) or not cluster_map.writable(pool, pg):
             return False
-        if self.flushes_first and any(map(self._must_flush, sync)):
+        joining = cluster_map.pools[pool][pg].joining
+        if self.flushes_first and (joining or any(map(self._must_flush, sync))):
             return False
         state.opening = True
         self._opening[state] = None
@@ -301,6 +317,9 @@ class Resyncer:
                 await self._repair_edges(write, group.sync)
                 if router.map is not cluster_map:
                     return False
+            if not state.is_uneven and await self._doubted(group.joining, {state.oid: best}):
+                state.distrust()
+                self._unflushed.add(state)
             if state.is_uneven and source is not None:
                 # Members that join have no say, but may have a newer copy.
                 for node in group.joining:
@@ -407,11 +426,11 @@ class Resyncer:
         return {**self._router.map.address(oid), "vdi": self._vdi, "token": self._token}
 
 
-def _agreed(oids: Sequence[int], members: Sequence[_Stamps]) -> dict[int, int]:
-    """Return the versions of those objects that all members have alike."""
+def _agreed(oids: Sequence[int], members: Sequence[_Stamps]) -> _Stamps:
+    """Return the versions and lineages of those objects that all members have alike."""
     agreed = {}
     for oid, *copies in zip(oids, *[map(stamps.get, oids) for stamps in members], strict=True):
         version, _ = first = copies[0] or (0, 0)
         if version and copies.count(first) == len(copies):
-            agreed[oid] = version
+            agreed[oid] = first
     return agreed

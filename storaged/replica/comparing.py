@@ -95,7 +95,7 @@ class Comparing:
             client.reply(header, version=entry.version, span=entry.lineage)
 
     def _versions(self, header: Header, ids: Buffer) -> bytes:
-        """Return a row for each id. It is zero where a STAT of its own would fail or wait."""
+        """Return a row for each id. It is zero unless the copy is in sync and nobody holds it."""
         if len(ids) % STAT_ID.size or len(ids) > MOST_STAT_IDS * STAT_ID.size:
             raise Refusal(Status.BAD_REQUEST, f"a STAT carries up to {MOST_STAT_IDS} object ids")
         rows = []
@@ -113,10 +113,10 @@ class Comparing:
         if header.epoch == gate.map.epoch and group in gate.serving:
             return True
         try:
-            gate.check_sync(header._replace(oid=oid, pool=pool, pg=pg))
+            gate.check(header._replace(oid=oid, pool=pool, pg=pg))
         except Refusal:
             return False
-        return True
+        return self._local.is_in_sync(oid)
 
     async def _stat_in_time(self, client: Client, header: Header) -> None:
         """Wait, with a timeout, for a change that the peer has and that is still in flight."""
