@@ -308,6 +308,10 @@ class Recovery:
         """Tell the leader of the groups that are in sync; return whether there are any."""
         async with self._reporting:
             done = [join for join in self._joins.current() if join.is_complete]
+            for join in filter(self._stays_out, done):
+                if not join.is_durable:
+                    # The leader was not told. A complete join may miss nothing, which needs room.
+                    join.is_complete = False
             wanted = [join for join in done if not self._stays_out(join)]
             if wanted and await self._make_durable(wanted):
                 await self._tell_joined([join.group for join in wanted])

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.drive import Drive
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError, ShortageError
@@ -166,8 +166,9 @@ def test_reclaim_reads_all_copies_of_a_map_whose_disk_is_attached_meanwhile(monk
     tell(story, nodes=5, as_it_is=True)
 
 
-@pytest.mark.parametrize("has_room", [True, False])
-def test_a_joining_node_does_not_bring_back_what_reclaim_has_freed(has_room):
+@gate_cases("has room", "becomes full")
+@pytest.mark.parametrize("drive", ["has room", "is full", "becomes full"])
+def test_a_joining_node_does_not_bring_back_what_reclaim_has_freed(drive):
     async def not_yet(self):
         return True
 
@@ -181,15 +182,17 @@ def test_a_joining_node_does_not_bring_back_what_reclaim_has_freed(has_room):
         await trio.sleep(5)
         async with trio.open_nursery() as nursery:
             with ExitStack() as joining:
-                if has_room:
-                    joining.enter_context(patch.object(Recovery, "_report", not_yet))
-                else:
-                    joining.enter_context(patch.object(Recovery, "_stays_out", return_value=True))
+                is_full = joining.enter_context(patch.object(Recovery, "_stays_out"))
+                is_full.return_value = drive == "is full"
+                unreported = joining.enter_context(ExitStack())
+                unreported.enter_context(patch.object(Recovery, "_report", not_yet))
                 await start([joins], 5)
                 await nursery.start(
                     disk.overwrite_and_die, lambda: cut_off(world, "vm", joins.name)
                 )
-                if not has_room:
+                if drive != "has room":
+                    is_full.return_value = True
+                    unreported.close()
                     joining.enter_context(patch.object(Resyncer, "_copy_from", no_room))
                 await disk.delete_snapshot()
                 await trio.sleep(10)
@@ -204,6 +207,7 @@ def test_a_joining_node_does_not_bring_back_what_reclaim_has_freed(has_room):
     tell(story, nodes=5, as_it_is=True)
 
 
+@gate_cases("6-2-1")
 @pytest.mark.parametrize(("nodes", "copies", "down"), [(3, 3, 1), (3, 3, 2), (6, 2, 1)])
 def test_claims_hold_up_reclaim_only_for_the_peer_wait(nodes, copies, down):
     """Also if the group takes no writes, or if the leader is no member of it."""
