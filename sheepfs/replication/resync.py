@@ -33,7 +33,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.majority import majority
-from sheepfs.core.wire import STAT_ID, STAT_ROW, Header, Op, prepare
+from sheepfs.core.wire import NOT_COMPARED, STAT_ID, STAT_ROW, Header, Op, prepare
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, Group, ObjectState, ObjectWrite, Replicas
@@ -156,8 +156,7 @@ class Resyncer:
         doubted: set[int] = set()
         for node in joining if self.flushes_first and agreed else ():
             told = await self._stat_many(node, list(agreed))
-            # Zeros stand for an object that the node has yet to compare.
-            doubted.update(oid for oid in agreed if told.get(oid) not in (agreed[oid], (0, 0)))
+            doubted.update(o for o in agreed if told.get(o) not in (agreed[o], NOT_COMPARED))
         return doubted
 
     async def _stat_many(self, node: int, oids: Sequence[int]) -> _Stamps:
@@ -334,6 +333,8 @@ class Resyncer:
             "%s: replicas differ; node %s gets the copy of node %d",
             describe_oid(state.oid), ", ".join(map(str, behind)), source,
         )  # fmt: skip
+        if group.joining:
+            state.distrust()  # A joining node may be fetching the copy that is replaced now.
         for node in behind:
             await self._repair(node, state.oid, source, damaged)
         # Copy and source may still be in the page cache of their nodes.

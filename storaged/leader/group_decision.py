@@ -38,6 +38,9 @@ class _Standing:
     """The same with its full nodes, for as long as there is no plan."""
     is_cut: bool = False
     """It continues, but no member is left that had every write in memory."""
+    is_report_void: bool = False
+    """A node has finished joining, but is too full to be promoted. It has to begin again, since a
+    finished node needs room for every change."""
 
 
 def next_pools(
@@ -260,7 +263,9 @@ def _standing(
     is_taken_over = group.former or len(stay) >= places.members
     stuck = {*view.full, *view.stalled} if is_taken_over else view.full
     row = [n for n in kept if n in stay or n not in stuck]
-    return _Standing(group, stay, with_returned(row, stay, group, places, view), kept, is_cut)
+    is_report_void = any(n in done and n in view.full and n not in stay for n in group.joining)
+    whole_row = with_returned(row, stay, group, places, view)
+    return _Standing(group, stay, whole_row, kept, is_cut, is_report_void)
 
 
 def _last_stand(whole: Sequence[int], view: View) -> list[int]:
@@ -290,6 +295,7 @@ def _next_group(
     has_stepped_back = not set(group.sync).isdisjoint(following.joining)
     if (
         has_stepped_back
+        or standing.is_report_void
         or set(members) != set(group.members)
         or not view.renewed.isdisjoint(members)
     ):

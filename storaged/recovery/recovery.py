@@ -7,7 +7,8 @@ Always holds:
 - What is copied leaves the reserve of the disk alone, and some room for clients above it (I14).
   Only a group that takes no writes borrows from it. What needs no new room never waits for room.
 - Fences are learned in a separate task: a client's change must not wait for other groups.
-- A group that is complete is not compared again: from then on the node misses nothing of it.
+- A group that is complete is not compared again: from then on the node misses nothing of it. The
+  exception is a node that becomes full before its promotion.
 - No group waits for all others to be compared. Groups that cannot take writes without this node
   come first, and neither a pause nor a limit applies to them.
 """
@@ -309,10 +310,10 @@ class Recovery:
         async with self._reporting:
             done = [join for join in self._joins.current() if join.is_complete]
             for join in filter(self._stays_out, done):
-                if not join.is_durable:
-                    # The leader was not told. A complete join may miss nothing, which needs room.
-                    join.is_complete = False
-            wanted = [join for join in done if not self._stays_out(join)]
+                # An unfinished join may note changes that it has no room for. If the leader may
+                # have been told already, it is told again, and makes the join start over.
+                join.is_complete = join.is_durable
+            wanted = [join for join in done if join.is_complete]
             if wanted and await self._make_durable(wanted):
                 await self._tell_joined([join.group for join in wanted])
             return bool(done)

@@ -20,6 +20,7 @@ from sheepfs.core.wire import (
     FLAG_SALVAGE,
     FLAG_YIELD,
     MOST_STAT_IDS,
+    NOT_COMPARED,
     STAT_ID,
     STAT_ROW,
     Buffer,
@@ -95,17 +96,21 @@ class Comparing:
             client.reply(header, version=entry.version, span=entry.lineage)
 
     def _versions(self, header: Header, ids: Buffer) -> bytes:
-        """Return a row for each id. It is zero unless the copy is in sync and nobody holds it."""
+        """Return a row for each id. It is zero if the object is missing, or cannot be told now."""
         if len(ids) % STAT_ID.size or len(ids) > MOST_STAT_IDS * STAT_ID.size:
             raise Refusal(Status.BAD_REQUEST, f"a STAT carries up to {MOST_STAT_IDS} object ids")
-        rows = []
-        for (oid,) in STAT_ID.iter_unpack(ids):
-            entry = None if self._requests.is_held(oid) else self._store.get(oid)
-            stamps = (0, 0)
-            if entry and self._passes_gate(header, oid):
-                stamps = entry.version, entry.lineage
-            rows.append(STAT_ROW.pack(*stamps))
-        return b"".join(rows)
+        oids = (oid for (oid,) in STAT_ID.iter_unpack(ids))
+        return b"".join(STAT_ROW.pack(*self._stamps(header, oid)) for oid in oids)
+
+    def _stamps(self, header: Header, oid: int) -> tuple[int, int]:
+        if self._requests.is_held(oid) or not self._passes_gate(header, oid):
+            return 0, 0
+        if not self._local.is_in_sync(oid):
+            # A copy that is on its way may be older than the last write of a holder that died.
+            self._local.joins.of(oid).lacked[oid] += 1
+            return NOT_COMPARED
+        entry = self._store.get(oid)
+        return (entry.version, entry.lineage) if entry else (0, 0)
 
     def _passes_gate(self, header: Header, oid: int) -> bool:
         gate = self._gate
@@ -116,7 +121,7 @@ class Comparing:
             gate.check(header._replace(oid=oid, pool=pool, pg=pg))
         except Refusal:
             return False
-        return self._local.is_in_sync(oid)
+        return True
 
     async def _stat_in_time(self, client: Client, header: Header) -> None:
         """Wait, with a timeout, for a change that the peer has and that is still in flight."""

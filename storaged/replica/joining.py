@@ -48,8 +48,8 @@ class Join:
     too_large: dict[int, int] = field(default_factory=dict)
     """Objects whose patches found no room -> their sizes at the source then."""
     lacked: Counter[int] = field(default_factory=Counter)
-    """How often `lack` has named each object. A copy that was asked for earlier does not count:
-    its version may be higher than the source's by now, so `missed` would not refuse it."""
+    """Rises when a copy of an object that was asked for earlier must not count. That copy may have
+    a version that `missed` would not refuse, such as a higher one than the source has by now."""
     had_objects: bool | None = None
     """Whether the node had objects of the group when it began to join; None if it does not join."""
 
