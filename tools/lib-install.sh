@@ -20,10 +20,25 @@ PATH=$PATH:/usr/sbin:/sbin
 
 is_usable_python() { "$1" -Sc 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
 
-# The system's own comes first: the headers that pyfuse3 is built with belong to it. Where that is
-# too old, a newer one has a longer name.
+# Whether a Python can make a virtual environment, and has the headers to build pyfuse3 in it.
+is_complete_python() {
+    "$1" -c 'import ensurepip, os, sys, sysconfig, venv
+sys.exit(not os.path.isfile(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null
+}
+
+# .venv keeps its Python, because sudo and other users have another PATH. A new .venv gets the
+# release in .python-version if that is installed, or else the system's, which apt can complete.
+# Where the system's is too old, a newer one has a longer name.
 find_python() {
     local name
+    if name=$(readlink -e "$venv_dir/bin/python") && is_usable_python "$name"; then
+        echo "$name"
+        return
+    fi
+    if [ -f "$repo_dir/.python-version" ]; then
+        name=python$(<"$repo_dir/.python-version")
+        is_complete_python "$name" && command -v "$name" && return 0
+    fi
     if [ -x /usr/bin/python3 ] || ! has_apt; then
         for name in /usr/bin/python3 python3 python3.{11..19}; do
             is_usable_python "$name" && command -v "$name" && return 0
@@ -90,7 +105,7 @@ apt_install() {
     refuse_old_packages "$@"
     mkdir -p "$cache_dir"
     as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq -y --no-install-recommends \
-        -o APT::Sandbox::User=root install "$@" >"$cache_dir/apt.log" 2>&1 || {
+        -o APT::Sandbox::User=root -o DPkg::Lock::Timeout=300 install "$@" >"$cache_dir/apt.log" 2>&1 || {
         tail -n 20 "$cache_dir/apt.log" >&2
         die "could not install $*: see $cache_dir/apt.log"
     }
@@ -276,14 +291,18 @@ venv_serves() {
 }
 
 install_python_packages() {
-    local extra=$1 target=$repo_dir
+    local extra=$1 target=$repo_dir version options=()
     venv_serves "$extra" && return 0
     [ -z "$extra" ] || target="$repo_dir[$extra]"
     want_build
     install_missing
     is_usable_python "$system_python" || die "needs ${purpose[python3-venv]}"
-    say "Installing Python packages into $venv_dir (once)"
-    "$system_python" -m venv "$venv_dir" || die "could not make $venv_dir: remove it and try again"
+    version=$("$system_python" --version)
+    say "Installing packages for $version into $venv_dir (once)"
+    # Without --clear, the environment would keep its links to the other Python.
+    [ "$("$venv_dir/bin/python" --version 2>&1)" = "$version" ] || options=(--clear)
+    "$system_python" -m venv "${options[@]}" "$venv_dir" ||
+        die "could not make $venv_dir: remove it and try again"
     "$venv_dir/bin/pip" install -q --disable-pip-version-check -c "$constraints" -e "$target" ||
         die "pip could not install sheepfs: see its message above"
     venv_fingerprint "${extra:-run}" >"$venv_dir/sheepfs-installed-${extra:-run}"

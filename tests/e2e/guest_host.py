@@ -23,6 +23,7 @@ from e2e import debian_hosts, guest
 from e2e.partition import Hosts
 
 KERNEL = guest.REPOSITORY / ".cache/user-mode-linux"
+PYTHON = Path(sys.executable).resolve()
 ADDRESS = "10.0.0.1"
 COMMAND_S = 1800.0
 SLOWDOWN = 4
@@ -64,8 +65,8 @@ def missing() -> str:
     """Say why there can be no such host here; empty when there can."""
     if os.geteuid() != 0 or not (shutil.which("mmdebstrap") and shutil.which("cc")):
         return "needs root, mmdebstrap and a C compiler"
-    if Path(sys.executable).resolve().parent != Path("/usr/bin"):
-        return "needs Debian's own Python"
+    if PYTHON.parts[1] in ("home", "root", "tmp"):
+        return f"needs a Python that services can see, which {PYTHON} is not"
     return "" if KERNEL.exists() else "needs User-mode Linux: tools/test --all fetches it on x86-64"
 
 
@@ -87,9 +88,10 @@ def build_system(directory: Path) -> None:
     """Make the image of a system that runs this checkout, with this machine's Python packages."""
     root = directory / "root"
     subprocess.run(["cp", "-a", debian_tree(), root], check=True)
+    _install_python(root)
     _install_sheepfs(root)
     (root / "etc/systemd/system/multi-user.target.wants/etcd.service").unlink()
-    debian_hosts.run_in_tree(root, "python3 -m compileall -q /opt/sheepfs/s* /opt/sheepfs/tools")
+    debian_hosts.run_in_tree(root, f"{PYTHON} -m compileall -q /opt/sheepfs/s* /opt/sheepfs/tools")
     make_image(root, directory)
     shutil.rmtree(root)
 
@@ -122,6 +124,17 @@ def make_image(root: Path, directory: Path, slowdown: int = SLOWDOWN) -> None:
     subprocess.run(["mkfs.ext4", "-q", "-d", root, directory / "installed.img", "4G"], check=True)
 
 
+def _install_python(root: Path) -> None:
+    """Copy the Python that this machine's packages were built for, unless it is Debian's."""
+    if PYTHON.parent == Path("/usr/bin"):
+        return
+    prefix = PYTHON.parents[1]
+    unneeded = shutil.ignore_patterns("test", "site-packages", "*.a")
+    for part in ("bin", "lib"):
+        target = root / prefix.relative_to("/") / part
+        shutil.copytree(prefix / part, target, symlinks=True, ignore=unneeded, dirs_exist_ok=True)
+
+
 def _install_sheepfs(root: Path) -> None:
     home = root / "opt/sheepfs"
     for name in ("sheepfs", "storaged", "tools/sheepctl", "tools/sheephost"):
@@ -133,7 +146,7 @@ def _install_sheepfs(root: Path) -> None:
     for program in Path(sys.executable).parent.glob("sheep*"):
         body = program.read_text().partition("\n")[2]
         script = home / ".venv/bin" / program.name
-        script.write_text(f"#!/usr/bin/python3 -S\nimport sys; sys.path[:1] = {paths}\n{body}")
+        script.write_text(f"#!{PYTHON} -S\nimport sys; sys.path[:1] = {paths}\n{body}")
         script.chmod(0o755)
         (root / "usr/local/bin" / program.name).symlink_to("/" / script.relative_to(root))
     for unit in (guest.REPOSITORY / "systemd").glob("sheepfs*"):
