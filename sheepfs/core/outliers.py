@@ -38,6 +38,10 @@ CUT_FACTOR = 20.0
 PROBERS = 3
 BUSY_WORK_PER_S = 50.0
 """A node that does this much more than twice its peers' work is busy, not sick."""
+PROBE_REQUESTS = 3
+"""What a probe asks of a drive: a write, a flush and a read."""
+LOADED_S = 0.01
+"""A drive whose probes take longer is a hard disk, or has a queue."""
 MAX_NAME = 200
 
 
@@ -90,6 +94,22 @@ def is_busy(work_per_s: float, peers: Collection[float]) -> bool:
     return work_per_s > 2 * max(peers, default=0.0) + BUSY_WORK_PER_S
 
 
+def is_saturated(completed_per_s: float, peers_s: float) -> bool:
+    """Return whether a drive's probes are late only because of its long queue.
+
+    Under equal load, the slowest of several sound drives gets the whole queue. Yet the time that it
+    needs for each request is no outlier. Fast peers are no measure of that: beside them, an SSD
+    that reads quickly and flushes slowly would pass.
+
+    Args:
+        completed_per_s: the requests that the device completes.
+        peers_s: how long a probe of its slowest peer takes.
+    """
+    if peers_s < LOADED_S or completed_per_s <= 0:
+        return False
+    return PROBE_REQUESTS / completed_per_s < SLOW_FACTOR * peers_s
+
+
 @dataclass(frozen=True, slots=True)
 class Observation:
     """One program's report about one run of a node.
@@ -101,7 +121,7 @@ class Observation:
         silent_s: for how long nothing has come from the node.
         hears_others: see the function of this name.
         requests: how long real requests wait.
-        is_busy: see the function of this name.
+        is_busy: load explains its latency; see `is_busy` and `is_saturated`.
         lag_s: for how long every probe has had a late echo, which involves no disk.
     """
 

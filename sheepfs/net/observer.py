@@ -326,17 +326,22 @@ class Observer:
     def _observation(self, node: int, peers: list[int], now: float) -> Observation:
         peer = self._peers[node]
         # Echoes involve no disk, so a bad link shows against nodes of any class.
-        if self._node and peer.probes.lag_s(now) <= outliers.LAG_S:
+        is_about_disk = self._node and peer.probes.lag_s(now) <= outliers.LAG_S
+        if is_about_disk:
             peers = outliers.disk_peers(self._router.map, node)
         others = [other.probes for other in map(self._peer, peers) if other]
+        probes = compare(peer.probes.samples, [other.samples for other in others])
+        is_busy = outliers.is_busy(peer.probes.work_per_s, [o.work_per_s for o in others])
+        if is_about_disk and outliers.is_saturated(peer.probes.completed_per_s, probes.peers_s):
+            is_busy = True
         return Observation(
             *(self._name, self._node, node, peer.incarnation),
             writes=self._writes(),
             silent_s=now - peer.heard,
             hears_others=self._hears_others,
             requests=compare(peer.requests, self._other_requests(node)),
-            probes=compare(peer.probes.samples, [other.samples for other in others]),
-            is_busy=outliers.is_busy(peer.probes.work_per_s, [o.work_per_s for o in others]),
+            probes=probes,
+            is_busy=is_busy,
             lag_s=peer.probes.lag_s(now),
         )
 

@@ -70,6 +70,8 @@ class Probes:
         self.samples: deque[float] = deque(maxlen=SAMPLES)
         self._work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
         """When probes were answered, and how much work the node had done by then."""
+        self._completed: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
+        """Likewise for the requests that its drive had completed, if it tells."""
         self._disk_asked = inf
         """When the exchange under way was sent, if it involves the disk."""
         self._echo_sent = inf
@@ -128,6 +130,8 @@ class Probes:
                 self.turn = trio.current_time() + min(header.span / 1000, MAX_PAUSE_S)
             if notes_work:
                 self._work.append((trio.current_time(), header.version))
+                if header.prev:
+                    self._completed.append((trio.current_time(), header.prev))
         return trio.current_time() - began
 
     async def wait_turn(self) -> None:
@@ -143,7 +147,17 @@ class Probes:
     @property
     def work_per_s(self) -> float:
         """The node's load while it was probed."""
-        if len(self._work) < 2:
-            return 0.0
-        (first, before), (last, after) = self._work[0], self._work[-1]
-        return (after - before) / max(last - first, LOOK_EVERY_S)
+        return _per_s(self._work)
+
+    @property
+    def completed_per_s(self) -> float:
+        """The requests that its drive completed while it was probed; 0 if unknown."""
+        return _per_s(self._completed)
+
+
+def _per_s(counts: deque[tuple[float, int]]) -> float:
+    """Return how fast a counter has grown, from its values and their times."""
+    if len(counts) < 2:
+        return 0.0
+    (first, before), (last, after) = counts[0], counts[-1]
+    return (after - before) / max(last - first, LOOK_EVERY_S)

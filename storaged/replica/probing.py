@@ -35,9 +35,12 @@ class Probing:
         size = min(len(payload), MAX_ECHO_BYTES)
         if header.flags & FLAG_DISK:
             self._requests.answer(client, header, self._with_disk, size)
-        else:
-            pause_s = self._turns.pause_s(trio.current_time()) if header.flags & FLAG_PACED else 0
+        elif header.flags & FLAG_PACED:
+            pause_s = self._turns.pause_s(trio.current_time())
             client.reply(header, bytes(size), version=self._work(), span=int(1000 * pause_s))
+        else:
+            completed = sum(self._local.directory.disk.activity() or ())
+            client.reply(header, bytes(size), version=self._work(), prev=completed)
 
     async def _with_disk(self, client: Client, header: Header, size: int) -> None:
         if self._running is None:

@@ -302,8 +302,8 @@ class FileDisk:
 
     def activity(self) -> Activity | None:
         """See Disk; a file system on several devices, or on none, has no such figures."""
-        device = os.fstat(self._root_fd).st_dev
         try:
+            device = os.fstat(self._root_fd).st_dev
             with open(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat") as file:
                 counts = [int(word) for word in file.read().split()]
         except (OSError, ValueError):

@@ -273,6 +273,16 @@ def test_busy_neighbours_and_mixed_classes_get_no_drive_blamed(seed):
 
 
 @in_soak
+@pytest.mark.parametrize("seed", always_or_at_full_length(range(1), range(1, 10)))
+def test_busy_neighbours_hide_no_slow_drive(seed):
+    async def throttle(world, name, _):
+        world.threads.queues[name].rate = Rate(8, 1e6)
+
+    found, _ = busy_site(seed, throttle, busy_s=60)
+    assert {host for _, host in found} == {"n1"}
+
+
+@in_soak
 @pytest.mark.parametrize("fault", [pause_queue, flap_port])
 def test_busy_neighbours_hide_no_node_that_pauses(fault):
     found, reports = busy_site(0, fault, busy_s=36)

@@ -9,7 +9,15 @@ import pytest
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, Sickness
 from sheepfs.core.errors import ProtocolError
-from sheepfs.core.outliers import Comparison, Observation, compare, hears_others, holds_up, probers
+from sheepfs.core.outliers import (
+    Comparison,
+    Observation,
+    compare,
+    hears_others,
+    holds_up,
+    is_saturated,
+    probers,
+)
 
 FAST = [0.002] * 8
 
@@ -112,3 +120,16 @@ def test_the_map_names_sick_nodes_only_if_there_are_some():
 def test_one_late_request_is_suspicious_until_the_first_probes_are_read():
     found = [holds_up([*FAST, 0.4, *FAST[:looks]], [FAST, FAST]) for looks in range(3)]
     assert found == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("completed_per_s", "peers_s", "expected"),
+    [
+        pytest.param(83, 0.065, True, id="a hard disk at its limit"),
+        pytest.param(10, 0.03, False, id="a hard disk that retries"),
+        pytest.param(5000, 0.002, False, id="an SSD that flushes slowly"),
+        pytest.param(0, 0.5, False, id="no counters"),
+    ],
+)
+def test_a_queue_excuses_only_a_drive_that_gets_on(completed_per_s, peers_s, expected):
+    assert is_saturated(completed_per_s, peers_s) == expected
