@@ -48,7 +48,7 @@ STAT_TIMEOUT_S = 5.0
 REPAIR_TIMEOUT_S = 10.0
 
 _Stamps = dict[int, tuple[int, ...]]
-"""Object -> its version and lineage on one node; zeros if the node does not tell them."""
+"""Object -> its version and lineage on one node: zeros if it does not tell, or `NOT_COMPARED`."""
 
 
 class Resyncer:
@@ -324,6 +324,9 @@ class Resyncer:
                 for node in group.joining:
                     if not await self._repair(node, state.oid, source, damaged):
                         return False
+                    # It may become a sync member at any moment, and then be the source of all.
+                    if not await self._has_flushed(node):
+                        return False
             state.trust(best[0])
             return True
         assert source is not None, "where versions differ, damaged copies are left out"
@@ -377,6 +380,17 @@ class Resyncer:
         """Ask a member for a version, after a flush if one is due. Raises as `Link.call`."""
         await self._flush_if_due(link)
         return await link.call(Op.STAT, b"", timeout_s=STAT_TIMEOUT_S, **self._fields(oid))
+
+    async def _has_flushed(self, node: int) -> bool:
+        """Have a node flush if that is due; False if it has to be asked again."""
+        if self._must_flush(node):
+            if (link := self._router.link(node)) is None:
+                return False
+            try:
+                await self._flush_if_due(link)
+            except RetryableError:
+                return False
+        return True
 
     async def _flush_if_due(self, link: Link) -> None:
         if self._must_flush(link.node):

@@ -11,8 +11,9 @@ Pure. Always holds, for every map made here from a map made here:
   last copies, or it stopped cleanly and is back before it was voted out: then it has every
   acknowledged write (I7).
 - `changed` is the new epoch whenever a PG's members differ, or a member is another incarnation:
-  every holder then resends what that member may lack. A mere promotion from `joining` to `sync`
-  leaves it alone: the member already got every write, and the reports of others stay valid.
+  every holder then resends what that member may lack. It also rises to void the report of a
+  `joining` member that has become full. A mere promotion from `joining` to `sync` leaves it alone:
+  the member already got every write, and the reports of others stay valid.
 - A PG's `joining` and `away` nodes are placement targets; in `sync`, targets come first. So the
   targets can be read back from the map, and a new leader continues every move that has begun. Other
   moves are not stored (storaged.leader.moves): each leader plans them again, counting those that

@@ -79,7 +79,7 @@ class _Pending:
         start: what the changes apply to: `own`, or the base of a new object.
         last: the latest reply.
         blocks: the changes of all replies; None is a hole.
-        lacked: its count in `Join.lacked` at the latest request.
+        lacked: its number in `Join.lacked` at the latest request.
         is_busy: clients change it so often that it has to be held.
     """
 

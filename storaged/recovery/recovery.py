@@ -310,8 +310,9 @@ class Recovery:
         async with self._reporting:
             done = [join for join in self._joins.current() if join.is_complete]
             for join in filter(self._stays_out, done):
-                # An unfinished join may note changes that it has no room for. If the leader may
-                # have been told already, it is told again, and makes the join start over.
+                # A full node must be able to miss changes, which only an incomplete join may. So
+                # reopen the join, unless the leader may know of it: then report it again, and the
+                # leader makes it start over.
                 join.is_complete = join.is_durable
             wanted = [join for join in done if join.is_complete]
             if wanted and await self._make_durable(wanted):
@@ -413,13 +414,14 @@ class Recovery:
         todo = Plan([], [], [])
         least: int | None = 0
         while least is not None:
-            start = least
+            start, voided = least, join.voided
             theirs, least = await list_piece(source, pool, pg, epoch, least=start)
             ours = await self._local.list_group(pool, pg, start, least)
             if not self._joins.is_current(join):
                 raise RecoveringError("the group changed meanwhile")
             missed = [o for o in join.missed if o >= start and (least is None or o < least)]
-            found = plan(ours, theirs, join.in_sync, {*missed, *self._unproven(theirs)})
+            outdated = [copy.oid for copy in theirs if join.lacked[copy.oid] > voided]
+            found = plan(ours, theirs, join.in_sync, {*missed, *outdated, *self._unproven(theirs)})
             # Before the next await: a client's change could make them differ again.
             join.in_sync.update(found.equal)
             for whole, part in zip(todo, found, strict=True):

@@ -47,9 +47,10 @@ class Join:
     """The copied data is durable too, so the node reports the group as resynced."""
     too_large: dict[int, int] = field(default_factory=dict)
     """Objects whose patches found no room -> their sizes at the source then."""
+    voided: int = 0
+    """How often `void` was called."""
     lacked: Counter[int] = field(default_factory=Counter)
-    """Rises when a copy of an object that was asked for earlier must not count. That copy may have
-    a version that `missed` would not refuse, such as a higher one than the source has by now."""
+    """Object -> `voided` after the last call for that object."""
     had_objects: bool | None = None
     """Whether the node had objects of the group when it began to join; None if it does not join."""
 
@@ -67,7 +68,16 @@ class Join:
         """An object must be copied again; the changes it missed may have been rolled back."""
         self.in_sync.discard(oid)
         self.missed[oid] = 0
-        self.lacked[oid] += 1
+        self.void(oid)
+
+    def void(self, oid: int) -> None:
+        """No copy or listed version of an object counts that was asked for until now.
+
+        It may have a version that `missed` would not refuse, such as a higher one than the source
+        has by now.
+        """
+        self.voided += 1
+        self.lacked[oid] = self.voided
 
 
 class Joins:

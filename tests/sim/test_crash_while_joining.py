@@ -1,25 +1,31 @@
 """A holder dies during a write while a node joins: after the next attach, all copies agree (I2)."""
 
 from contextlib import ExitStack, suppress
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 import trio
 
-from e2e.soak import gate_cases, slow
+from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
 from sheepfs.cluster.connecting import join
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import data_object
+from sheepfs.core.records import RecoveryRecord
+from sheepfs.replication.resync import Resyncer
 from sheepfs.runtime.callbacks import completion, read_bytes
 from sheepfs.volume import crash_resync
+from sim.full_drives import fill
 from sim.machine import HOST
-from sim.outages import LATER, NEW, OLD, end, start
-from sim.stories import MIB, change, cut_off, tell, write
+from sim.outages import LATER, NEW, OLD, configure, end, start
+from sim.stories import MIB, change, cut_off, is_joining, tell, write
 from sim.two_hosts import LEASE_OVER_S
-from sim.world import CLUSTER
+from sim.world import CLUSTER, SMALL_STORE
+from storaged.leader.leader import Leader
 from storaged.leader.promotions import Promotions
 from storaged.leader.relief import Relief
+from storaged.recovery import recovery
 from storaged.recovery.batches import Batch
 from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
@@ -28,7 +34,7 @@ from storaged.store import superblock
 pytestmark = slow
 
 
-async def write_and_die(world, vdi, unreached, offset, task_status):
+async def hold_and_die(world, vdi, steps, task_status):
     HOST.set(host := world.network.host("vm"))
     with suppress(SheepError):
         async with (
@@ -38,14 +44,23 @@ async def write_and_die(world, vdi, unreached, offset, task_status):
             await volume.attach()
             await write(volume, 0, NEW)
             await completion(volume.flush)
-            cut_off(world, "vm", *(node.name for node in unreached))
-            volume.write(offset, LATER, lambda code: None)
-            volume.flush(lambda code: None)
-            await trio.sleep(0.1)
+            await steps(volume)
             cut_off(world, "vm", *(node.name for node in world.nodes))
             world.clients["vm"].partition(silent=True)
             task_status.started()
             await trio.sleep_forever()
+
+
+async def write_to_some(world, volume, unreached, offset=0):
+    cut_off(world, "vm", *(node.name for node in unreached))
+    volume.write(offset, LATER, lambda code: None)
+    volume.flush(lambda code: None)
+    await trio.sleep(0.1)
+
+
+async def write_and_die(world, vdi, unreached, offset, task_status):
+    steps = partial(write_to_some, world, unreached=unreached, offset=offset)
+    await hold_and_die(world, vdi, steps, task_status)
 
 
 async def not_yet(self):
@@ -54,7 +69,7 @@ async def not_yet(self):
 
 
 async def disk_with_a_node_down(world, cluster):
-    record = await cluster.catalog.vdis.create("v.raw", 4 * MIB, 3)
+    record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 3)
     await change(cluster, "v.raw", 0, OLD)
     *members, joiner = sorted(world.nodes, key=lambda node: node is not world.leader())
     await end([joiner])
@@ -150,6 +165,123 @@ def test_a_copy_that_was_fetched_before_the_members_were_made_equal_does_not_cou
                 await resync(cluster, record)
                 may_apply.set()
             assert await final_copies(world, record) == {LATER}
+            nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
+def test_a_list_that_was_made_before_the_last_write_does_not_count():
+    is_listed, may_arrive, list_piece = trio.Event(), trio.Event(), recovery.list_piece
+
+    async def late_list(*arguments, **more):
+        found = await list_piece(*arguments, **more)
+        is_listed.set()
+        await may_arrive.wait()
+        return found
+
+    async def story(world, cluster):
+        record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 3)
+        await change(cluster, "v.raw", 0, OLD)
+        *_, joiner = sorted(world.nodes, key=lambda node: node is not world.leader())
+
+        async def steps(volume):
+            await end([joiner])
+            await trio.sleep(5)
+            await write(volume, 4 * MIB, NEW)
+            await completion(volume.flush)
+            await start([joiner], 0)
+            await is_listed.wait()
+            await trio.sleep(0.2)
+            await write_to_some(world, volume, [joiner])
+
+        async with trio.open_nursery() as nursery:
+            with patch.object(recovery, "list_piece", late_list):
+                await nursery.start(hold_and_die, world, record.id, steps)
+                # By force, because the list would time out before the lease ends.
+                await cluster.attachments.take_from_holder(record.id, None)
+                await resync(cluster, record)
+                may_arrive.set()
+            assert await final_copies(world, record) == {LATER}
+            nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
+def test_a_join_does_not_wait_for_a_version_that_a_dead_holder_has_undone(monkeypatch):
+    monkeypatch.setattr("sim.world.SMALL_STORE", SMALL_STORE._replace(pool=64))
+    repair, is_halfway = Resyncer._repair, trio.Event()
+
+    async def story(world, cluster):
+        record, members, joiner = await disk_with_a_node_down(world, cluster)
+        await change(cluster, "v.raw", 0, NEW)
+        configure(world, "recovery", RecoveryRecord(paused=True))
+        await start([joiner], 5)
+        second = next(node for node in members if id_of(node) == world.map().pools[3][0].sync[1])
+        joining = id_of(joiner)
+
+        async def repair_only_members(self, node, *arguments):
+            if node == joining:
+                is_halfway.set()
+                await trio.sleep_forever()
+            await trio.sleep(0.2)  # By then the joining node has noted the write.
+            return await repair(self, node, *arguments)
+
+        async def overfill(volume):
+            capacity = second.disk.capacity
+            fill([second], 1 << 29)
+            await trio.sleep(12)
+            with patch.object(Resyncer, "_repair", repair_only_members):
+                with suppress(SheepError):
+                    for block in range(1, 1024, 4):
+                        await write(volume, block * 4096, LATER * 3)
+                await is_halfway.wait()
+            second.disk.capacity = capacity
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(hold_and_die, world, record.id, overfill)
+            await trio.sleep(LEASE_OVER_S)
+            await resync(cluster, record)
+            configure(world, "recovery", RecoveryRecord())
+            await trio.sleep(60)
+            assert not is_joining(world)
+            nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
+def test_an_outage_does_not_undo_the_repair_of_a_node_that_was_just_promoted():
+    reports, joined = [], Leader.joined
+
+    def put_off(leader, node, incarnation, groups):
+        # The other reports say that a group is about to be written.
+        if any(group.changed > 0 for group in groups):
+            reports.append((leader, node, incarnation, groups))
+        else:
+            joined(leader, node, incarnation, groups)
+
+    async def story(world, cluster):
+        record, members, joiner = await disk_with_a_node_down(world, cluster)
+        async with trio.open_nursery() as nursery:
+            with ExitStack() as unheard:
+                unheard.enter_context(patch.object(Leader, "joined", put_off))
+                await start([joiner], 5)
+                await nursery.start(write_and_die, world, record.id, members, 0)
+                await trio.sleep(LEASE_OVER_S)
+                with suppress(SheepError):
+                    async with cluster.opened(record.id) as volume:
+                        await volume.attach()
+                        assert await read_bytes(volume, 0, 4096) == NEW
+                        unheard.close()
+                        joined(*reports[-1])
+                        while is_joining(world):
+                            await trio.sleep(0.002)
+                        await end(world.nodes, "power")
+                        await start(world.nodes, 10)
+                        await world.wait_whole()
+            assert await final_copies(world, record) == {NEW}
             nursery.cancel_scope.cancel()
 
     tell(story, groups=1, as_it_is=True)
