@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from itertools import groupby
-from os.path import commonprefix
 from typing import Any
 
 from sheepfs.core.kv import KeyValue
@@ -20,6 +19,12 @@ def end_of(prefix: bytes) -> bytes:
     """Return the first key after all that start with a prefix."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else _NO_END
+
+
+def _common_prefix(one: bytes, other: bytes) -> bytes:
+    while not other.startswith(one):
+        one = one[:-1]
+    return one
 
 
 def key_value(kv: Any) -> KeyValue:
@@ -43,7 +48,7 @@ class Pages:
         """Take a page's first and last key, empty if it has none; return whether one follows."""
         if has_more:
             self.start = last + b"\0"
-            self._stem = commonprefix([first, last]) or b""  # noqa: RUF071 - keys, not paths
+            self._stem = _common_prefix(first, last)
         elif self.end == end_of(self._prefix):
             return False
         else:

@@ -19,6 +19,7 @@ from torture.local_lane import probe_variables
 from e2e.mounted_cluster import missing_for_mount
 from e2e.power import Powered, missing
 from e2e.soak import gate_cases, in_soak, slow
+from fakes.synced_writes import pwrite_dsync
 from fakes.waiting import DEADLINE_S
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, index_of
@@ -74,14 +75,14 @@ class Database:
 
     def write_synchronously(self):
         """Commit one write. The mount gets the same request as from a file with O_DSYNC."""
-        self._check(self._write(self._rng.choice(SMALL_BLOCKS), os.RWF_DSYNC))
+        self._check(self._write(self._rng.choice(SMALL_BLOCKS), pwrite_dsync))
 
-    def _write(self, count, flags=0):
+    def _write(self, count, pwrite=os.pwrite):
         blocks = [self._rng.randbytes(BLOCK_SIZE) for _ in range(count)]
         start = self._rng.randrange(USED_OBJECTS) * OBJECT_SIZE
         start += self._rng.randrange(USED_BLOCKS - count) * BLOCK_SIZE
         data = b"".join(blocks)
-        assert os.pwritev(self._fd, [data], start, flags) == len(data)
+        assert pwrite(self._fd, data, start) == len(data)
         return {start + n * BLOCK_SIZE: block for n, block in enumerate(blocks)}
 
     def _check(self, written):

@@ -19,7 +19,10 @@ import pytest
 TESTS = Path(__file__).parent.parent
 PROGRAM = str(TESTS / "fakes" / "memory_mount.py")
 TIMEOUT_S = 60.0
-PRELUDE = "import errno, fcntl, mmap, os, signal, struct, sys, time\n"
+PRELUDE = """
+import errno, fcntl, mmap, os, signal, struct, sys, time
+from sheepfs.runtime.syscalls import copy_file_range
+"""
 
 
 def can_mount() -> bool:

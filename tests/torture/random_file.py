@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from sheepfs.runtime.syscalls import copy_file_range
 from torture.byte_model import ByteModel, check_bytes
 from torture.direct_file import PUNCH_HOLE, ZERO_RANGE, fallocate
 from torture.disk_model import Violation
@@ -154,7 +155,7 @@ class RandomFile:
         end = self._rng.choice([size, self._rng.randint(start, size)])
         self._begin(f"copy {source.path.name} to", start, end - start)
         while start < end:
-            done = os.copy_file_range(source.fd, self.fd, end - start, start, start)
+            done = copy_file_range(source.fd, self.fd, end - start, start, start)
             if not 0 < done <= end - start:
                 raise Violation(f"{self.path.name}: copied {done} bytes of {end - start}")
             self.model.write(start, bytes(source.model.content[start : start + done]))

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from benchmarks.machine_counters import SECTOR
 from sheepctl.quickstart.processes import ManagedProcess, StartError
+from sheepfs.runtime.syscalls import memfd_create
 
 SLOTS = 32
 """So many requests can be in flight. Each slot has its own descriptors and buffer."""
@@ -72,7 +73,7 @@ class VirtioDisk:
         self, connection: socket.socket, qemu: ManagedProcess, cleanup: ExitStack, slots: int
     ) -> None:
         self._connection, self.qemu = connection, qemu
-        memory_fd = os.memfd_create("guest")
+        memory_fd = memfd_create("guest")
         self._kick, self._call = os.eventfd(0, os.EFD_NONBLOCK), os.eventfd(0, os.EFD_NONBLOCK)
         for fd in memory_fd, self._kick, self._call:
             cleanup.callback(os.close, fd)

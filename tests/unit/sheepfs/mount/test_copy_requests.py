@@ -86,7 +86,7 @@ open("s1.raw", "wb").write(b"x" * 100000)
 a = os.open("s1.raw", os.O_RDONLY)
 b = os.open("s2.raw", os.O_RDWR | os.O_CREAT)
 print(os.fstat(b).st_size, os.stat("s2.raw").st_size)
-print(os.copy_file_range(a, b, 1 << 30, 0, 5000))
+print(copy_file_range(a, b, 1 << 30, 0, 5000))
 print(os.fstat(b).st_size, os.stat("s2.raw").st_size, os.stat("s2.raw").st_blocks > 0)
 print(os.pread(b, 9, 103000) == b"x" * 9, os.lseek(b, 0, os.SEEK_END))
 """).split() == ["0", "0", "100000", "105000", "105000", "True", "True", "105000"]
@@ -99,7 +99,7 @@ f = os.open("o.raw", os.O_RDWR | os.O_CREAT)
 os.pwrite(f, data, 0)
 done = 0
 while done < 3000001:
-    done += os.copy_file_range(f, f, 3000001 - done, 77 + done, (8 << 20) + 5 + done)
+    done += copy_file_range(f, f, 3000001 - done, 77 + done, (8 << 20) + 5 + done)
 print(os.pread(f, 3000001, (8 << 20) + 5) == data[77:77 + 3000001])
 print(os.pread(f, 6 << 20, 0) == data, os.fstat(f).st_size)
 """).split() == ["True", "True", str(8 * MIB + 5 + 3000001)]
@@ -108,7 +108,7 @@ print(os.pread(f, 6 << 20, 0) == data, os.fstat(f).st_size)
 def test_errors_are_those_of_the_man_page(mount: MountProcess) -> None:
     assert mount.python("""
 def say(*arguments):
-    try: print(os.copy_file_range(*arguments))
+    try: print(copy_file_range(*arguments))
     except OSError as e: print(errno.errorcode[e.errno])
 open("e1.raw", "wb").write(b"x" * 100000)
 r = os.open("e1.raw", os.O_RDONLY)
@@ -139,7 +139,7 @@ def test_a_copy_that_makes_no_progress_is_killed_at_once(mount: MountProcess) ->
 a = os.open("slow.raw", os.O_RDONLY)
 b = os.open("slow-copy.raw", os.O_RDWR | os.O_CREAT)
 print("copying")
-os.copy_file_range(a, b, 10000, 0, 0)
+copy_file_range(a, b, 10000, 0, 0)
 """)
     assert process.stdout is not None
     assert process.stdout.readline() == "copying\n"
@@ -158,7 +158,7 @@ def test_the_mount_ends_while_a_copy_is_stuck(unmounted: MountProcess) -> None:
 a = os.open("slow.raw", os.O_RDONLY)
 b = os.open("copy.raw", os.O_RDWR | os.O_CREAT)
 print("copying")
-os.copy_file_range(a, b, 10000, 0, 0)
+copy_file_range(a, b, 10000, 0, 0)
 """)
     assert process.stdout is not None
     assert process.stdout.readline() == "copying\n"
@@ -173,7 +173,7 @@ def test_copies_in_both_directions_and_within_one_file_at_once(mount: MountProce
     code = """
 a, b = (os.open(name, os.O_RDWR) for name in sys.argv[1:])
 for turn in range(100):
-    os.copy_file_range(a, b, 70000, turn * 1000, 2000000 + turn * 1000)
+    copy_file_range(a, b, 70000, turn * 1000, 2000000 + turn * 1000)
 """
     pairs = (("p.raw", "q.raw"), ("q.raw", "p.raw"), ("p.raw", "p.raw"))
     running = [mount.spawn(f"sys.argv = ['', {a!r}, {b!r}]\n" + code) for a, b in pairs]
@@ -189,7 +189,7 @@ open("f1.raw", "wb").write(b"x" * 5000)
 a = os.open("f1.raw", os.O_RDWR)
 b = os.open("f2.raw", os.O_RDWR | os.O_CREAT)
 os.pwrite(a, b"y", 0)
-os.copy_file_range(a, b, 5000, 0, 0)
+copy_file_range(a, b, 5000, 0, 0)
 print(open({str(mount.journal_file)!r}).read())
 """).splitlines()
     assert entries[-4:] == [

@@ -92,9 +92,10 @@ print([line for line in open({str(mount.journal_file)!r}).read().splitlines() if
 
 def test_rwf_dsync_is_flushed_and_a_plain_write_is_not(mount: MountProcess) -> None:
     entries = mount.python(f"""
+from fakes.synced_writes import pwrite_dsync
 f = os.open("rwf.raw", os.O_RDWR | os.O_CREAT)
 os.pwritev(f, [b"x" * 10], 0)
-os.pwritev(f, [b"x" * 10], 0, os.RWF_DSYNC)
+pwrite_dsync(f, b"x" * 10, 0)
 print([line for line in open({str(mount.journal_file)!r}).read().splitlines() if "rwf.raw" in line])
 """)
     assert entries == str(

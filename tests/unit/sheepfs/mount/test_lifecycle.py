@@ -19,6 +19,7 @@ import pytest
 from e2e.soak import slow
 from fakes.mount_process import TESTS, TIMEOUT_S, MountProcess, environment, mounted
 from harness.scratch import SCRATCH
+from sheepfs.mount.keeper import _pidfd_open
 
 pytestmark = slow
 
@@ -42,7 +43,7 @@ def wait_until_ended(pid: int) -> None:
     """Wait for the end of a process that is not our child."""
     deadline = time.monotonic() + TIMEOUT_S
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = _pidfd_open(pid)
     except ProcessLookupError:
         return
     try:

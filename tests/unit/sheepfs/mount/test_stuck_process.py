@@ -28,8 +28,8 @@ import mmap, os, sys
 from sheepfs.mount import keeper
 keeper.become_server(int(sys.argv[1]), wait=True)
 print("serves", flush=True)
-drive = os.open(input(), os.O_RDWR | os.O_DIRECT)
-{}(drive, [mmap.mmap(-1, 4096)], 0, os.RWF_SYNC)
+drive = os.open(input(), os.O_RDWR | os.O_DIRECT | os.O_SYNC)
+{}(drive, [mmap.mmap(-1, 4096)], 0)
 """
 
 
