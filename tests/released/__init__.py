@@ -9,6 +9,8 @@ import tarfile
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
+from releases import old_calls
+
 _ARCHIVE = Path(__file__).parents[1] / "releases/31ff734b.tar.xz"
 _SHARED = r"sheepfs\.core\.(errors|kv)\b"
 """It takes these from this version, since their classes pass between it and the fakes."""
@@ -35,7 +37,8 @@ class _Importer:
         return None
 
     def get_source(self, name):
-        return _IMPORT.sub(rf"\1{__name__}.", self._sources[self.find_spec(name).origin])
+        source = _IMPORT.sub(rf"\1{__name__}.", self._sources[self.find_spec(name).origin])
+        return old_calls.adapted(source, "sheepfs.runtime.syscalls")
 
     def exec_module(self, module):
         module.__file__ = str(_ARCHIVE.parents[1] / module.__spec__.origin)

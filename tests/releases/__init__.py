@@ -4,8 +4,12 @@ After a release, add it to `RELEASES`, and:
     git archive COMMIT sheepfs storaged LICENSE | xz >tests/releases/COMMIT.tar.xz
 """
 
+import shutil
 import subprocess
 from pathlib import Path
+
+from releases import old_calls
+from sheepfs.runtime import syscalls
 
 RELEASES = {
     "65b9b00": "0.1.0",
@@ -31,4 +35,8 @@ def unpack(release, directory):
     subprocess.run(["tar", "-xJf", archive, "-C", directory], check=True)
     if release == FIRST:  # The tests start daemons with `python -m storaged`.
         (directory / "storaged/__main__.py").write_text("from storaged.main import run\nrun()\n")
+    if release in STOP_ALL and old_calls.IS_NEEDED:
+        for file in [*directory.glob("sheepfs/**/*.py"), *directory.glob("storaged/**/*.py")]:
+            file.write_text(old_calls.adapted(file.read_text(), "todays_syscalls"))
+        shutil.copy(syscalls.__file__, directory / "todays_syscalls.py")
     return {"PYTHONPATH": str(directory)}

@@ -87,7 +87,8 @@ def _outcomes(seeds: Sequence[str], size: Size, jobs: int) -> Iterator[Outcome]:
     if jobs == 1 or len(seeds) == 1:
         yield from map(partial(_run, size), seeds)
         return
-    with multiprocessing.Pool(jobs) as pool:
+    # Only a fork has the functions of `__main__`, and the settings of the garbage collector.
+    with multiprocessing.get_context("fork").Pool(jobs) as pool:
         yield from pool.imap(partial(_run, size), seeds)
 
 

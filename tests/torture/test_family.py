@@ -90,8 +90,9 @@ def test_one_wrong_bit_from_a_command_is_found(new_family, command):
     ],
 )
 def test_a_wrong_request_is_found(new_family, monkeypatch, call, wrong):
-    real = getattr(os, call)
-    monkeypatch.setattr(os, call, lambda *arguments: wrong(real, *arguments))
+    module = random_file if call == "copy_file_range" else os
+    real = getattr(module, call)
+    monkeypatch.setattr(module, call, lambda *arguments: wrong(real, *arguments))
     with pytest.raises(Violation):
         exercise(new_family())
 

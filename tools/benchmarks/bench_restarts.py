@@ -85,7 +85,9 @@ def _guests(disks: list[Path], size_bytes: int) -> Iterator[Connection]:
     so wait for the very mount that it is to become.
     """
     ours, theirs = multiprocessing.Pipe()
-    process = multiprocessing.Process(target=_run_guests, args=(theirs, disks, size_bytes))
+    process = multiprocessing.get_context("fork").Process(
+        target=_run_guests, args=(theirs, disks, size_bytes)
+    )
     process.start()
     theirs.close()
     try:

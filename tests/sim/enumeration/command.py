@@ -49,7 +49,9 @@ def _outcomes(chosen: Sequence[cases.Case], bug: str, jobs: int) -> Iterator[Out
     if jobs == 1 or len(chosen) == 1:
         yield from map(run, chosen)
         return
-    with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
+    with multiprocessing.get_context("fork").Pool(
+        jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)
+    ) as pool:
         yield from pool.imap(run, chosen)
 
 

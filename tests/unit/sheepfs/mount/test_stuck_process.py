@@ -26,6 +26,8 @@ for line in sys.stdin:
 SERVER = """
 import mmap, os, sys
 from sheepfs.mount import keeper
+from sheepfs.runtime import syscalls
+read = lambda *arguments: syscalls.preadv(*arguments, 0)
 keeper.become_server(int(sys.argv[1]), wait=True)
 print("serves", flush=True)
 drive = os.open(input(), os.O_RDWR | os.O_DIRECT | os.O_SYNC)
@@ -123,7 +125,7 @@ def test_the_keeper_has_systemd_start_the_successor(unmounted, drive, tmp_path):
 
 
 @contextmanager
-def server(journal, call="os.preadv"):
+def server(journal, call="read"):
     command = [sys.executable, "-c", SERVER.format(call), str(journal)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, env=environment(), pass_fds=[journal], **pipes) as process:
@@ -135,7 +137,7 @@ def server(journal, call="os.preadv"):
 
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="not applicable: no local reads")
-@pytest.mark.parametrize(("call", "is_harmless"), [("os.preadv", True), ("os.pwritev", False)])
+@pytest.mark.parametrize(("call", "is_harmless"), [("read", True), ("os.pwritev", False)])
 def test_a_main_thread_counts_as_stuck_only_in_a_read(journal, drive, call, is_harmless):
     with server(journal, call) as process:
         try:
