@@ -74,3 +74,25 @@ def test_nothing_is_installed_if_the_etcd_of_apt_is_too_old(quickstart, tmp_path
     scripts = {"id": "echo 0", "apt-get": "", "apt-cache": offer}
     assert "only etcd-server 3.3.25" in quickstart(python="/no/python", scripts=scripts).stderr
     assert not (tmp_path / ".cache/apt.log").exists()
+
+
+@pytest.mark.parametrize(
+    ("newest", "has_venv", "chosen"),
+    [("exit 0", False, "newest"), ("exit 1", False, "system"), ("exit 0", True, "venv")],
+)
+def test_a_new_venv_gets_the_newest_python_and_then_keeps_it(tmp_path, newest, has_venv, chosen):
+    """The newest Python exits with 1 if it lacks its headers."""
+    (tmp_path / "tools").mkdir()
+    shutil.copy(TOOLS / "lib-install.sh", tmp_path / "tools")
+    (tmp_path / ".python-version").write_text("3.99\n")
+    pythons = {"newest": tmp_path / "python3.99", "venv": tmp_path / "other"}
+    for python, text in zip(pythons.values(), (newest, ""), strict=True):
+        python.write_text(f"#!/bin/sh\n{text}\n")
+        python.chmod(0o755)
+    if has_venv:
+        (tmp_path / ".venv/bin").mkdir(parents=True)
+        (tmp_path / ".venv/bin/python").symlink_to(pythons["venv"])
+    line = ["bash", "-ec", '. tools/lib-install.sh; printf %s "$system_python"']
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    found = subprocess.check_output(line, cwd=tmp_path, env=env, text=True)
+    assert found == str(pythons.get(chosen, "/usr/bin/python3"))
