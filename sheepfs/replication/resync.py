@@ -324,7 +324,7 @@ class Resyncer:
                 for node in group.joining:
                     if not await self._repair(node, state.oid, source, damaged):
                         return False
-                    # It may become a sync member at any moment, and then be the source of all.
+                    # An outage could undo the repair, and once promoted, its old copy could win.
                     if not await self._has_flushed(node):
                         return False
             state.trust(best[0])

@@ -106,19 +106,11 @@ class Comparing:
         if self._requests.is_held(oid) or not self._passes_gate(header, oid):
             return 0, 0
         if not self._local.is_in_sync(oid):
-            return self._excuse(oid)
+            # What is on its way here may be older than the last write of a holder that died.
+            self._local.joins.of(oid).void(oid)
+            return NOT_COMPARED
         entry = self._store.get(oid)
         return (entry.version, entry.lineage) if entry else (0, 0)
-
-    def _excuse(self, oid: int) -> tuple[int, int]:
-        """Return the row of an object that this joining node has yet to compare, and ask anew."""
-        join = self._local.joins.of(oid)
-        # What is on its way here may be older than the last write of a holder that died.
-        join.void(oid)
-        # That holder may have undone the version that this node waits for. Then the next one
-        # must see a difference, because only its REPAIR ends the wait.
-        awaited = join.missed.get(oid)
-        return (awaited, 0) if awaited else NOT_COMPARED
 
     def _passes_gate(self, header: Header, oid: int) -> bool:
         gate = self._gate

@@ -6,7 +6,8 @@ Always holds:
 - After an outage, a returning node keeps in quarantine what an older version replaces (I4).
   A node that an operator had given up keeps all that is replaced (given_up.py).
 - A copy is patched block by block until it equals the source's at one version of it.
-- A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
+- A copy is in sync only if it has every change that this node acknowledged (`Join.missed`), unless
+  all sync members have undone it.
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
 """
 
@@ -311,7 +312,12 @@ class Transfer:
         if not exact:
             # Never go back: the peer has yet to get a write that this node acknowledged.
             needed = own.version if own is not None and is_good else 0
-            if header.version < max(needed, join.missed.get(oid, 0)):
+            missed = join.missed.get(oid, 0)
+            # A missed change that no sync member has any more was undone, by a holder that died
+            # before it could tell this node.
+            if header.version < needed or (
+                header.version < missed and await self._is_elsewhere(missed)
+            ):
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )

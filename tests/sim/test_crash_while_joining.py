@@ -242,10 +242,10 @@ def test_a_join_does_not_wait_for_a_version_that_a_dead_holder_has_undone(monkey
         async with trio.open_nursery() as nursery:
             await nursery.start(hold_and_die, world, record.id, overfill)
             await trio.sleep(LEASE_OVER_S)
-            await resync(cluster, record)
             configure(world, "recovery", RecoveryRecord())
             await trio.sleep(60)
             assert not is_joining(world)
+            assert len(await final_copies(world, record)) == 1
             nursery.cancel_scope.cancel()
 
     tell(story, groups=1, as_it_is=True)
