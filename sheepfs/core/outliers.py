@@ -38,10 +38,10 @@ CUT_FACTOR = 20.0
 PROBERS = 3
 BUSY_WORK_PER_S = 50.0
 """A node that does this much more than twice its peers' work is busy, not sick."""
-PROBE_REQUESTS = 3
-"""What a probe asks of a drive: a write, a flush and a read."""
-LOADED_S = 0.01
-"""A drive whose probes take longer is a hard disk, or has a queue."""
+SATURATED, LOADED = 0.9, 0.5
+"""Shares of the time in which a drive is busy."""
+SATURATED_FACTOR = 20.0
+"""In place of `SLOW_FACTOR`, for a saturated drive beside a loaded one."""
 MAX_NAME = 200
 
 
@@ -94,20 +94,18 @@ def is_busy(work_per_s: float, peers: Collection[float]) -> bool:
     return work_per_s > 2 * max(peers, default=0.0) + BUSY_WORK_PER_S
 
 
-def is_saturated(completed_per_s: float, peers_s: float) -> bool:
-    """Return whether a drive's probes are late only because of its long queue.
+def is_saturated(probes: Comparison, utilization: float, peers: Collection[float]) -> bool:
+    """Return whether a load that nearly saturates a peer's drive too may explain a drive's latency.
 
-    Under equal load, the slowest of several sound drives gets the whole queue. Yet the time that it
-    needs for each request is no outlier. Fast peers are no measure of that: beside them, an SSD
-    that reads quickly and flushes slowly would pass.
+    Under equal load, the slowest of several sound drives gets the whole queue. A drive that is much
+    slower than its peers holds the VMs up, and so leaves those peers mostly idle.
 
     Args:
-        completed_per_s: the requests that the device completes.
-        peers_s: how long a probe of its slowest peer takes.
+        utilization: the share of the time in which the drive is busy.
+        peers: the same for each of its peers.
     """
-    if peers_s < LOADED_S or completed_per_s <= 0:
-        return False
-    return PROBE_REQUESTS / completed_per_s < SLOW_FACTOR * peers_s
+    are_loaded = utilization >= SATURATED and max(peers, default=0.0) >= LOADED
+    return are_loaded and probes.upper_s < SATURATED_FACTOR * probes.peers_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -332,8 +332,9 @@ class Observer:
         others = [other.probes for other in map(self._peer, peers) if other]
         probes = compare(peer.probes.samples, [other.samples for other in others])
         is_busy = outliers.is_busy(peer.probes.work_per_s, [o.work_per_s for o in others])
-        if is_about_disk and outliers.is_saturated(peer.probes.completed_per_s, probes.peers_s):
-            is_busy = True
+        if is_about_disk and not is_busy:
+            shares = [other.utilization for other in others]
+            is_busy = outliers.is_saturated(probes, peer.probes.utilization, shares)
         return Observation(
             *(self._name, self._node, node, peer.incarnation),
             writes=self._writes(),

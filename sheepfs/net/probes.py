@@ -70,8 +70,8 @@ class Probes:
         self.samples: deque[float] = deque(maxlen=SAMPLES)
         self._work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
         """When probes were answered, and how much work the node had done by then."""
-        self._completed: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
-        """Likewise for the requests that its drive had completed, if it tells."""
+        self._busy_ms: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
+        """Likewise for how long its drive had been busy, if it tells."""
         self._disk_asked = inf
         """When the exchange under way was sent, if it involves the disk."""
         self._echo_sent = inf
@@ -130,8 +130,8 @@ class Probes:
                 self.turn = trio.current_time() + min(header.span / 1000, MAX_PAUSE_S)
             if notes_work:
                 self._work.append((trio.current_time(), header.version))
-                if header.prev:
-                    self._completed.append((trio.current_time(), header.prev))
+            if flags & FLAG_DISK and header.prev:
+                self._busy_ms.append((trio.current_time(), header.prev))
         return trio.current_time() - began
 
     async def wait_turn(self) -> None:
@@ -150,9 +150,9 @@ class Probes:
         return _per_s(self._work)
 
     @property
-    def completed_per_s(self) -> float:
-        """The requests that its drive completed while it was probed; 0 if unknown."""
-        return _per_s(self._completed)
+    def utilization(self) -> float:
+        """The share of the time in which its drive was busy while it was probed; 0 if unknown."""
+        return _per_s(self._busy_ms) / 1000
 
 
 def _per_s(counts: deque[tuple[float, int]]) -> float:

@@ -95,7 +95,7 @@ class DrivePauses:
             if self._work.writes_ended != ended:
                 break
             after = self._disk.activity()
-            if before and after and sum(after) - sum(before) >= LEAST_REQUESTS:
+            if before and after and after.completed - before.completed >= LEAST_REQUESTS:
                 break
             if not self._matters():
                 return

@@ -166,7 +166,7 @@ class DiskWork:
         """
         if activity is None:
             return max(self._reading.look(None), self._writing.look(None))
-        return max(self._reading.look(sum(activity)), self._writing.look(activity.written))
+        return max(self._reading.look(activity.completed), self._writing.look(activity.written))
 
 
 async def _watched(

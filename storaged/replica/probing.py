@@ -35,12 +35,9 @@ class Probing:
         size = min(len(payload), MAX_ECHO_BYTES)
         if header.flags & FLAG_DISK:
             self._requests.answer(client, header, self._with_disk, size)
-        elif header.flags & FLAG_PACED:
-            pause_s = self._turns.pause_s(trio.current_time())
-            client.reply(header, bytes(size), version=self._work(), span=int(1000 * pause_s))
         else:
-            completed = sum(self._local.directory.disk.activity() or ())
-            client.reply(header, bytes(size), version=self._work(), prev=completed)
+            pause_s = self._turns.pause_s(trio.current_time()) if header.flags & FLAG_PACED else 0
+            client.reply(header, bytes(size), version=self._work(), span=int(1000 * pause_s))
 
     async def _with_disk(self, client: Client, header: Header, size: int) -> None:
         if self._running is None:
@@ -48,7 +45,9 @@ class Probing:
         else:
             with trio.move_on_after(PATIENCE_S):
                 await self._running.wait()
-        client.reply(header, bytes(size), version=self._work())
+        activity = self._local.directory.disk.activity()
+        busy_ms = activity.busy_ms if activity else 0
+        client.reply(header, bytes(size), version=self._work(), prev=busy_ms)
 
     async def _use_disk(self) -> None:
         directory = self._local.directory

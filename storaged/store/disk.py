@@ -80,6 +80,13 @@ class Activity(NamedTuple):
     """Completed read requests."""
     written: int
     """Completed write, discard and cache flush requests."""
+    busy_ms: int = 0
+    """For how long it has had any request to work on."""
+
+    @property
+    def completed(self) -> int:
+        """Requests of all kinds."""
+        return self.read + self.written
 
 
 class Disk(Protocol):
@@ -309,7 +316,8 @@ class FileDisk:
         except (OSError, ValueError):
             return None
         # Source: linux, Documentation/block/stat.rst. Older kernels do not count flushes.
-        return Activity(counts[0], sum(counts[place] for place in _WRITES if place < len(counts)))
+        written = sum(counts[place] for place in _WRITES if place < len(counts))
+        return Activity(counts[0], written, busy_ms=counts[9])
 
     def lock(self, path: str) -> int:
         fd = self.open(path, create=True)

@@ -65,6 +65,7 @@ class DriveQueue:
         self._served: list[tuple[float, bool]] = []
         """When each queued request ends, and whether it reads, until `activity` has counted it."""
         self._reads = self._writes = 0
+        self._submitted_s = 0.0
 
     def write(self, path: str, offset: int, length: int) -> None:
         """Note a buffered write."""
@@ -108,6 +109,7 @@ class DriveQueue:
         self._idle_at = max(self._idle_at, trio.current_time())
         for time_s in batch.times_s:
             self._idle_at += time_s
+            self._submitted_s += time_s
             self._served.append((self._idle_at, batch.is_read))
         return self._idle_at
 
@@ -118,4 +120,5 @@ class DriveQueue:
         del self._served[: len(ended)]
         self._reads += ended.count(True)
         self._writes += ended.count(False)
-        return Activity(self._reads, self._writes)
+        busy_s = self._submitted_s - max(0.0, self._idle_at - now)
+        return Activity(self._reads, self._writes, round(1000 * busy_s))

@@ -18,6 +18,7 @@ from sheepfs.net.link import connect_node
 from sheepfs.net.observer import SUSPECTED_S, Observer
 from sheepfs.net.sampling import Sample
 from sheepfs.runtime.callbacks import read_bytes
+from sim.drive_queue import Batch, Rate
 from sim.health import health_of
 from sim.machine import HOST
 from sim.promises import PROMISES
@@ -97,6 +98,38 @@ def test_a_slow_disk_is_out_before_a_flush_of_many_jobs_is_late(job_s, role):
         await until(lambda: vm.sick == {name}, PROMISES["slow_disk"].io.seconds)
         assert world.state_of(name) is NodeState.DOWN
         heal(world)
+
+    with_vm(story)
+
+
+@in_soak
+@pytest.mark.parametrize("fault", ["delay", "loss", "slow jobs", "slow drive"])
+def test_reads_on_all_hard_disks_hide_no_sick_node(fault):
+    async def keep_reading(queue):
+        while True:
+            queue.submit(Batch(True, [1 / 150]))
+            await trio.sleep(1 / 40)
+
+    async def story(world, vm):
+        async with trio.open_nursery() as nursery:
+            for node in world.nodes:
+                node.queue.rate = Rate(150, 150e6)
+                nursery.start_soon(keep_reading, node.queue)
+            await trio.sleep(5)
+            name = pick(world, "follower")
+            if fault == "delay":
+                world.network.slow_s.update(dict.fromkeys(links_of(world, name), 0.04))
+            elif fault == "loss":
+                world.network.loss.update(dict.fromkeys(links_of(world, name), 0.03))
+            elif fault == "slow jobs":
+                world.threads.delay_s[name] = 0.3
+            else:
+                world.threads.queues[name].rate = Rate(10, 150e6)
+            await until(lambda: vm.sick == {name}, 120)
+            heal(world)
+            for node in world.nodes:
+                node.queue.rate = None
+            nursery.cancel_scope.cancel()
 
     with_vm(story)
 

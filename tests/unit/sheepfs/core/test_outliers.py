@@ -123,13 +123,14 @@ def test_one_late_request_is_suspicious_until_the_first_probes_are_read():
 
 
 @pytest.mark.parametrize(
-    ("completed_per_s", "peers_s", "expected"),
+    ("upper_s", "utilization", "peers", "expected"),
     [
-        pytest.param(83, 0.065, True, id="a hard disk at its limit"),
-        pytest.param(10, 0.03, False, id="a hard disk that retries"),
-        pytest.param(5000, 0.002, False, id="an SSD that flushes slowly"),
-        pytest.param(0, 0.5, False, id="no counters"),
+        pytest.param(0.7, 1.0, [0.1, 0.8], True, id="the slower of two loaded drives"),
+        pytest.param(1.5, 1.0, [0.8], False, id="far slower"),
+        pytest.param(0.7, 1.0, [0.2], False, id="its peer has little to do"),
+        pytest.param(0.7, 0.6, [0.6], False, id="a bad link"),
+        pytest.param(0.7, 0.0, [0.0], False, id="no counters"),
     ],
 )
-def test_a_queue_excuses_only_a_drive_that_gets_on(completed_per_s, peers_s, expected):
-    assert is_saturated(completed_per_s, peers_s) == expected
+def test_only_a_load_on_its_peers_too_excuses_a_drive(upper_s, utilization, peers, expected):
+    assert is_saturated(Comparison(8, upper_s, 8, 0.065), utilization, peers) == expected

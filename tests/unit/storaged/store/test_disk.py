@@ -153,6 +153,7 @@ def test_a_disk_counts_what_it_has_written(tmp_path: Path) -> None:
     after = disk.activity()
     assert after is not None
     assert after.written > before.written
+    assert before.busy_ms <= after.busy_ms <= 1000 * time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def test_replace_file_leaves_no_temporary_file(disk: Disk) -> None:
