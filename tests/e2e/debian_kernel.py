@@ -70,7 +70,7 @@ def build_initramfs(
     compileall.compile_dir(root / "src", quiet=1)
     for package in imported_packages():
         copy(package, root / "src" / package.name)
-    stdlib = Path(sysconfig.get_path("stdlib"))
+    stdlib = Path(sysconfig.get_path("stdlib")).resolve()
     copy(stdlib, root / stdlib.relative_to("/"), "sitecustomize*")
     busybox = shutil.which("busybox") or "/bin/busybox"
     copy(Path(busybox), root / "bin" / "busybox")
