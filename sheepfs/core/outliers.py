@@ -42,6 +42,8 @@ SATURATED, LOADED = 0.9, 0.5
 """Shares of the time in which a drive is busy."""
 SATURATED_FACTOR = 20.0
 """In place of `SLOW_FACTOR`, for a saturated drive beside a loaded one."""
+LONGEST_QUEUE_S = 1.5
+"""No load excuses more. Probes time out soon after, so they could not tell how slow a drive is."""
 MAX_NAME = 200
 
 
@@ -95,17 +97,16 @@ def is_busy(work_per_s: float, peers: Collection[float]) -> bool:
 
 
 def is_saturated(probes: Comparison, utilization: float, peers: Collection[float]) -> bool:
-    """Return whether a load that nearly saturates a peer's drive too may explain a drive's latency.
+    """Return whether a load that a peer shares may explain a drive's latency.
 
-    Under equal load, the slowest of several sound drives gets the whole queue. A drive that is much
-    slower than its peers holds the VMs up, and so leaves those peers mostly idle.
+    Under equal load, the slowest of several sound drives gets the whole queue.
 
     Args:
         utilization: the share of the time in which the drive is busy.
         peers: the same for each of its peers.
     """
     are_loaded = utilization >= SATURATED and max(peers, default=0.0) >= LOADED
-    return are_loaded and probes.upper_s < SATURATED_FACTOR * probes.peers_s
+    return are_loaded and probes.upper_s < min(SATURATED_FACTOR * probes.peers_s, LONGEST_QUEUE_S)
 
 
 @dataclass(frozen=True, slots=True)

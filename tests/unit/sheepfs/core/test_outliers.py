@@ -18,6 +18,7 @@ from sheepfs.core.outliers import (
     is_saturated,
     probers,
 )
+from sheepfs.net.probes import PROBE_TIMEOUT_S
 
 FAST = [0.002] * 8
 
@@ -126,7 +127,7 @@ def test_one_late_request_is_suspicious_until_the_first_probes_are_read():
     ("upper_s", "utilization", "peers", "expected"),
     [
         pytest.param(0.7, 1.0, [0.1, 0.8], True, id="the slower of two loaded drives"),
-        pytest.param(1.5, 1.0, [0.8], False, id="far slower"),
+        pytest.param(1.4, 1.0, [0.8], False, id="far slower"),
         pytest.param(0.7, 1.0, [0.2], False, id="its peer has little to do"),
         pytest.param(0.7, 0.6, [0.6], False, id="a bad link"),
         pytest.param(0.7, 0.0, [0.0], False, id="no counters"),
@@ -134,3 +135,7 @@ def test_one_late_request_is_suspicious_until_the_first_probes_are_read():
 )
 def test_only_a_load_on_its_peers_too_excuses_a_drive(upper_s, utilization, peers, expected):
     assert is_saturated(Comparison(8, upper_s, 8, 0.065), utilization, peers) == expected
+
+
+def test_no_load_excuses_probes_that_time_out():
+    assert not is_saturated(Comparison(8, PROBE_TIMEOUT_S, 8, 0.2), 1.0, [1.0])
