@@ -324,7 +324,8 @@ class Resyncer:
                 for node in group.joining:
                     if not await self._repair(node, state.oid, source, damaged):
                         return False
-                    # An outage could undo the repair, and once promoted, its old copy could win.
+                    # An outage could undo the repair. If the node is a sync member by then, its
+                    # old copy could win.
                     if not await self._has_flushed(node):
                         return False
             state.trust(best[0])

@@ -33,7 +33,8 @@ class Join:
         in_sync: objects found or made equal to a sync member's since the node began to join.
             Changes keep them so.
         missed: other objects -> the newest version that this node acknowledged without having
-            it, because a sync member has it: the copy to come must be as new. 0: any will do.
+            it, because a sync member has it: the copy to come must be as new, unless a holder
+            undoes the change. 0: any will do.
         is_complete: everything is in sync, and the leader may have been told. From then on the
             node may miss nothing.
     """

@@ -230,6 +230,8 @@ class Transfer:
         self._rebaser = rebaser
         self._builder = PatchBuilder(EMPTY_TABLE)
         self._changed = local.gate.group_of(oid).changed
+        self._join = local.joins.of(oid)
+        """Only this join may count the copy: a later one has forgotten what was missed."""
         self._first: Layout | None = None
         """The peer's layout, if `begin` has counted on it for an absent object."""
         self._is_unverified = False
@@ -299,8 +301,7 @@ class Transfer:
             raise RecoveringError("the group changed meanwhile")
 
     async def _finish(self, header: Header, exact: bool) -> None:
-        oid, local = self.oid, self._local
-        join = local.joins.of(oid)
+        oid, local, join = self.oid, self._local, self._join
         number = 0 if local.is_in_sync(oid) else await local.given_up.number_to_copy(oid)
         patch = self._builder.patch(header.version, header.span)
         written = await self._rebaser.shared_patch(oid, patch, self._layout, self._first)
@@ -313,11 +314,10 @@ class Transfer:
             # Never go back: the peer has yet to get a write that this node acknowledged.
             needed = own.version if own is not None and is_good else 0
             missed = join.missed.get(oid, 0)
-            # A missed change that no sync member has any more was undone, by a holder that died
-            # before it could tell this node.
-            if header.version < needed or (
-                header.version < missed and await self._is_elsewhere(missed)
-            ):
+            # If no other member is ahead, the missed change was undone. The holder's REPAIR would
+            # say so too, but the holder may have died.
+            is_behind = header.version < missed and await self._is_newer_elsewhere(header.version)
+            if header.version < needed or is_behind:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
@@ -356,20 +356,19 @@ class Transfer:
 
         Raises SheepError: the peer may only lack the creation that this node has acknowledged.
         """
-        oid, local = self.oid, self._local
-        join = local.joins.of(oid)
-        if (missed := join.missed.get(oid)) and await self._is_elsewhere(missed):
+        oid, local, join = self.oid, self._local, self._join
+        if join.missed.get(oid) and await self._is_newer_elsewhere(0):
             raise RecoveringError(f"node {self.link.node} lacks a change of {describe_oid(oid)}")
         await local.given_up.quarantine_if(lambda _: local.joins.is_current(join), oid)
         join.resynced(oid)
 
-    async def _is_elsewhere(self, version: int) -> bool:
-        """Return whether another sync member has at least this version. Raises as `Link.call`."""
+    async def _is_newer_elsewhere(self, version: int) -> bool:
+        """Return whether another sync member has a higher version. Raises as `Link.call`."""
         gate, peers = self._local.gate, self._local.peers
         for node in gate.group_of(self.oid).sync:
             if node not in (gate.node, self.link.node):
                 with suppress(ObjectNotFoundError):
                     header, _ = await peers.ask(peers.link(node), Op.STAT, self.oid)
-                    if header.version >= version:
+                    if header.version > version:
                         return True
         return False

@@ -10,7 +10,7 @@ import trio
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
 from sheepfs.cluster.connecting import join
-from sheepfs.core.errors import SheepError
+from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import data_object
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.replication.resync import Resyncer
@@ -29,6 +29,9 @@ from storaged.recovery import recovery
 from storaged.recovery.batches import Batch
 from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
+from storaged.replica.local import Peers
+from storaged.replica.resync_from_peer import Transfer
+from storaged.replica.segment_changes import SegmentChanges, decode_writes
 from storaged.store import superblock
 
 pytestmark = slow
@@ -247,6 +250,93 @@ def test_a_join_does_not_wait_for_a_version_that_a_dead_holder_has_undone(monkey
             assert not is_joining(world)
             assert len(await final_copies(world, record)) == 1
             nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def refuse_write(stack, node, offset):
+    """Have a node find no room for the write at an offset."""
+    apply = SegmentChanges._apply
+
+    def refuse(self, header, data, parent):
+        if self._gate.node == node and header.offset == offset:
+            raise NoSpaceError("full")
+        return apply(self, header, data, parent)
+
+    for name, replacement in (
+        ("_apply", refuse),
+        # The fast paths would bypass it.
+        ("sift", lambda self, client, number, payload: decode_writes(number, payload)),
+        ("overwrite", lambda self, header, payload: self._apply(header, payload, 0)),
+    ):
+        stack.enter_context(patch.object(SegmentChanges, name, replacement))
+
+
+@in_soak
+@pytest.mark.parametrize("meanwhile", ["the next write is undone", "the group changes"])
+def test_a_copy_from_a_member_that_lagged_does_not_count(meanwhile):
+    """The joining node misses a write, and pulls the object from a member that lacks it still."""
+    may_copy, is_pulled, may_finish, is_halfway = (trio.Event() for _ in range(4))
+    resync_all, finish, repair = Recovery._resync_all, Transfer.finish, Resyncer._repair
+    is_undone = meanwhile == "the next write is undone"
+
+    async def copy_later(*arguments):
+        await may_copy.wait()
+        return await resync_all(*arguments)
+
+    async def finish_late(*arguments, **more):
+        if may_copy.is_set() and not is_pulled.is_set():
+            is_pulled.set()
+            await may_finish.wait()
+        return await finish(*arguments, **more)
+
+    async def story(world, cluster):
+        record, members, joiner = await disk_with_a_node_down(world, cluster)
+        await change(cluster, "v.raw", 0, NEW)
+        by_id, joining = {id_of(node): node for node in members}, id_of(joiner)
+        lagging, confirming = world.map().pools[3][0].sync
+
+        async def repair_only_members(self, node, *arguments):
+            if node == joining:
+                is_halfway.set()
+                await trio.sleep_forever()
+            return await repair(self, node, *arguments)
+
+        async def steps(volume):
+            await start([joiner], 5)
+            cut_off(world, "vm", by_id[lagging].name)
+            with patch.object(Peers, "source", lambda self, *group: self.link(confirming)):
+                for offset in (0, 8192) if is_undone else (0,):
+                    volume.write(offset, LATER, lambda code: None)
+                    await trio.sleep(0.05)
+                    volume.flush(lambda code: None)
+                    await trio.sleep(0.05)
+            may_copy.set()
+            await is_pulled.wait()
+            world.network.repair()
+            if is_undone:
+                await is_halfway.wait()
+            else:
+                await trio.sleep(0.7)
+                changed = world.map().pools[3][0].changed
+                await end([by_id[confirming]])
+                while world.map().pools[3][0].changed == changed:
+                    await trio.sleep(0.02)
+                await trio.sleep(0.1)
+            may_finish.set()
+            await trio.sleep(0.1)
+
+        with ExitStack() as stack:
+            stack.enter_context(patch.object(Recovery, "_resync_all", copy_later))
+            stack.enter_context(patch.object(Transfer, "finish", finish_late))
+            if is_undone:
+                refuse_write(stack, lagging, 8192)
+                stack.enter_context(patch.object(Resyncer, "_repair", repair_only_members))
+            async with trio.open_nursery() as nursery:
+                await nursery.start(hold_and_die, world, record.id, steps)
+                await trio.sleep(40)
+                assert Drive(joiner.disk).read(data_object(record.layer, 0)) == LATER
+                nursery.cancel_scope.cancel()
 
     tell(story, groups=1, as_it_is=True)
 
