@@ -85,14 +85,21 @@ def make_guests_image(directory):
         layer.remove()
 
 
-@contextmanager
-def mail_provider(network, hosts, directory):
-    """Give the mail server that the tutorial names. Only these hosts find it and trust it."""
-    address = network.address(partition.ADMIN)
-    key, certificate = directory / "mail.key", directory / "mail.crt"
+@pytest.fixture
+def mail_keys(tmp_path):
+    """Give the mail server's key and certificate."""
+    key, certificate = tmp_path / "mail.key", tmp_path / "mail.crt"
     names = "-subj", f"/CN={MAIL_HOST}", "-addext", f"subjectAltName=DNS:{MAIL_HOST}"
     files = "-noenc", "-keyout", key, "-out", certificate
     subprocess.run(["openssl", "req", "-x509", *names, *files], check=True, capture_output=True)
+    return key, certificate
+
+
+@contextmanager
+def mail_provider(network, hosts, keys):
+    """Give the mail server that the tutorial names. Only these hosts find it and trust it."""
+    address = network.address(partition.ADMIN)
+    key, certificate = keys
     for host in hosts:
         host.type(
             f"echo {address} {MAIL_HOST} >>/etc/hosts\n"
@@ -108,8 +115,11 @@ def mail_provider(network, hosts, directory):
 
 
 @pytest.fixture
-def guests(directory):
-    """Give three booted hosts that have all packages, and their network."""
+def guests(directory, mail_keys):
+    """Give three booted hosts that have all packages, and their network.
+
+    Their date lags, so a certificate that was made after them would not be valid yet.
+    """
     if reason := guest_host.missing():
         pytest.skip(reason)
     make_guests_image(directory)
@@ -140,18 +150,18 @@ def containers(directory):
         yield hosts, site.network
 
 
-def test_the_tutorial_works_on_encrypted_drives(guests, directory):
+def test_the_tutorial_works_on_encrypted_drives(guests, directory, mail_keys):
     hosts, network = guests
     reader = Reader(drive="/dev/drive-a", encrypts=True, installs=False)
-    with mail_provider(network, hosts, directory) as mail:
+    with mail_provider(network, hosts, mail_keys) as mail:
         follow(reader, hosts, mail, lambda host: host.boot("a"))
     for host in hosts:
         host.switch_off()
         assert b"TICK 0" not in host.drive("a").read_bytes()
 
 
-def test_the_tutorial_works_from_a_bare_debian(containers, directory):
+def test_the_tutorial_works_from_a_bare_debian(containers, directory, mail_keys):
     hosts, network = containers
     reader = Reader(drive="/dev/sdb", encrypts=False, installs=True)
-    with mail_provider(network, hosts, directory) as mail:
+    with mail_provider(network, hosts, mail_keys) as mail:
         follow(reader, hosts, mail, System.boot)
