@@ -78,7 +78,8 @@ def build_initramfs(
     programs += files
     for program in programs:
         copy(program, root / "bin" / program.name)
-    linked = [python, *programs, *root.rglob("*.so")]
+    # The originals of Python's modules, since they may name libraries relative to their own place.
+    linked = [python, *programs, *stdlib.glob("lib-dynload/*.so"), *root.glob("src/**/*.so")]
     needed = {library for file in linked for library in guest.libraries(str(file))}
     for file in {python, *needed}:
         if file.is_file() and not file.is_relative_to(root):
