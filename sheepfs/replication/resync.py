@@ -328,6 +328,8 @@ class Resyncer:
                     # old copy could win.
                     if not await self._has_flushed(node):
                         return False
+            if router.map.pools[pool][pg] != group:
+                return False  # A new member may have fetched a copy before that was repaired.
             state.trust(best[0])
             return True
         assert source is not None, "where versions differ, damaged copies are left out"

@@ -273,7 +273,8 @@ class Comparing:
         oid = header.oid
         is_missing = self._store.get(oid) is None
         exact = not header.flags & FLAG_FORWARD
-        if exact and header.span:  # Only a holder asks so.
+        is_holders = exact and header.span  # Only a holder asks so.
+        if is_holders:
             self._local.awaited.add(oid)
         try:
             await self._trust.resyncer.resync(oid, header.span or None, exact=exact)
@@ -286,6 +287,9 @@ class Comparing:
             is_missing = False
         finally:
             self._local.awaited.discard(oid)
+        if is_holders:
+            # A node that has begun to join meanwhile may have compared its copy with the old one.
+            self._gate.check(header)
         client.reply(header, version=self._local.version(oid))
         if is_missing:
             self._local.counters.restored_objects += 1

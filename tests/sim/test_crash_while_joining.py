@@ -28,6 +28,7 @@ from storaged.leader.relief import Relief
 from storaged.recovery import recovery
 from storaged.recovery.batches import Batch
 from storaged.recovery.recovery import Recovery
+from storaged.replica import resync_from_peer
 from storaged.replica.comparing import Comparing
 from storaged.replica.local import Peers
 from storaged.replica.resync_from_peer import Transfer
@@ -86,10 +87,10 @@ async def resync(cluster, record):
         await volume.attached.crash_resync.ended.wait()
 
 
-async def final_copies(world, record):
+async def final_copies(world, record, index=0):
     await world.wait_whole()
     await trio.sleep(2)
-    return {Drive(node.disk).read(data_object(record.layer, 0)) for node in world.nodes}
+    return {Drive(node.disk).read(data_object(record.layer, index)) for node in world.nodes}
 
 
 def id_of(node):
@@ -339,6 +340,65 @@ def test_a_copy_from_a_member_that_lagged_does_not_count(meanwhile):
                 nursery.cancel_scope.cancel()
 
     tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
+@pytest.mark.parametrize("delayed", ["the request", "the copying"])
+def test_a_node_that_joins_during_a_repair_is_compared_too(delayed):
+    """The first joining node is promoted before its repair has ended, and becomes a source."""
+    is_doubted, may_repair = trio.Event(), trio.Event()
+
+    def delay(stack, owner, name):
+        function = getattr(owner, name)
+
+        async def late(*arguments, **more):
+            is_doubted.set()
+            await may_repair.wait()
+            return await function(*arguments, **more)
+
+        stack.enter_context(patch.object(owner, name, late))
+
+    async def story(world, cluster):
+        record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 4)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        *_, first, second = sorted(world.nodes, key=lambda node: node is not world.leader())
+        promoted = id_of(first)
+        await end([first, second])
+        await trio.sleep(5)
+        unreported, delays = ExitStack(), ExitStack()
+
+        async def promote_and_join():
+            await is_doubted.wait()
+            unreported.close()
+            while promoted not in world.map().pools[4][0].sync:
+                await trio.sleep(0.05)
+            with patch.object(Peers, "source", lambda self, *group: self.link(promoted)):
+                await start([second], 2)
+            may_repair.set()
+            await trio.sleep(0.5)
+            delays.close()
+
+        with unreported, delays:
+            unreported.enter_context(patch.object(Recovery, "_report", not_yet))
+            async with trio.open_nursery() as nursery:
+                await start([first], 5)
+                await nursery.start(write_and_die, world, record.id, [first], 4 * MIB)
+                await trio.sleep(LEASE_OVER_S)
+                async with cluster.opened(record.id) as volume:
+                    if delayed == "the request":
+                        delay(delays, Resyncer, "_repair")
+                    else:
+                        delay(delays, resync_from_peer.Resyncer, "resync")
+                    await volume.attach()
+                    if delayed == "the copying":
+                        # So the holder cannot tell by itself that the group has changed.
+                        delays.enter_context(patch.object(cluster.router, "take_map"))
+                    nursery.start_soon(promote_and_join)
+                    await volume.attached.crash_resync.ended.wait()
+                assert await final_copies(world, record, index=1) == {LATER}
+                nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, nodes=4, as_it_is=True)
 
 
 @in_soak
