@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection, Mapping
+from typing import Any, TypeVar
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.names import HANDOVER, INTERNAL, check_attributes, is_internal, split_name
+from sheepfs.core.record_format import Record
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
 from sheepfs.metadata.activity import ActivityRecords
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.copy_counts import CopyCounts
 from sheepfs.metadata.entry_records import EntryRecords
 from sheepfs.metadata.folder_moves import FolderMoves
+from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.holders import Holders
 from sheepfs.metadata.layer_records import LayerRecords
 from sheepfs.metadata.loss_records import LossRecords
@@ -30,6 +33,8 @@ from sheepfs.metadata.trash_records import TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
 from sheepfs.metadata.vdi_records import VdiRecords
 from sheepfs.runtime.tasks import wall_clock
+
+_R = TypeVar("_R", bound=Record)
 
 
 def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[str, str]:
@@ -84,6 +89,15 @@ class Catalog:
         self.reclaim = ReclaimRequests(self.records)
         self.secrets = Secrets(store, keys, self.records)
         self.losses = LossRecords(self.records)
+        self._followed: dict[str, Followed[Any]] = {}
+
+    async def followed(self, prefix: str, kind: type[_R]) -> list[_R]:
+        """Return the records below a prefix. Frequent calls fetch only the changes."""
+        if prefix not in self._followed:
+            self._followed[prefix] = Followed(
+                self.records, prefix, lambda kv: kind.decode(kv.value)
+            )
+        return await self._followed[prefix].all()
 
     async def config(self) -> ClusterConfig:
         """Read the cluster's fixed settings. Raises UsageError if there is no such cluster."""

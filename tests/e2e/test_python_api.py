@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import os
 import random
@@ -18,6 +19,8 @@ import sheepfs
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
+from sheepfs.metadata.catalog import Catalog
+from sheepfs.net.router import Router
 
 pytestmark = slow
 
@@ -103,6 +106,29 @@ def test_a_disk_behaves_as_a_file_in_memory_does(
         with pytest.raises(io.UnsupportedOperation):
             file.write(b"x")
     assert (mounted.path / "model").read_bytes() == model.getvalue()
+
+
+def test_a_closed_connection_is_freed(cluster):
+    """A program that connects for each job must not grow."""
+
+    def job(name):
+        with sheepfs.connect() as connection:
+            disk = connection.create_vdi(name, MIB)
+            with disk.open("r+b") as file:
+                file.write(b"hello")
+            with disk.open() as file:
+                assert file.read(5) == b"hello"
+            connection.quotas()
+            connection.health()
+
+    def count_clients():
+        gc.collect()
+        return sum(type(each) in (Catalog, Router) for each in gc.get_objects())
+
+    job("first-job")
+    clients = count_clients()
+    job("second-job")
+    assert count_clients() <= clients
 
 
 def test_a_disk_has_one_writer_among_mounts_and_connections(
