@@ -116,6 +116,8 @@ def type_the_example(user, pid):
         assert matches(shown, printed), f"{command}: {printed}"
     # The status follows the death of a daemon with a delay.
     wait_for(lambda: matches(health, user.attempt(status).stdout), DEADLINE_S, "the status")
+    user.type(*re.findall(r"again, run `(.*)`", FIRST_PART))
+    wait_for(lambda: "health: ok" in user.attempt(status).stdout, DEADLINE_S, "the node's return")
 
 
 @slow
