@@ -249,6 +249,14 @@ class Family:
                 with self._judging_errors(disk):
                     disk.flush()
 
+    def close(self) -> None:
+        """Close all disks, as a VM does when it is shut down."""
+        self.rest()
+        for disk in self._disks:
+            if disk not in self._crashed:
+                with self._judging_errors(disk):
+                    disk.close()
+
     @contextmanager
     def _judging_errors(self, disk: RandomFile) -> Iterator[None]:
         try:

@@ -198,6 +198,8 @@ def _end_in_turn(trial: Trial, end: Callable[..., None], gap_s: float, *, is_idl
     with _pinned(trial):
         if is_idle:
             _stop_vms(trial, hosts)
+            # Otherwise they are flushed again on the last host, where a flush may rightly wait.
+            trial.family.close()
         for host in first, second:
             end(trial, host)
             trial.wait(gap_s)
