@@ -339,8 +339,8 @@ class Resyncer:
             "%s: replicas differ; node %s gets the copy of node %d",
             describe_oid(state.oid), ", ".join(map(str, behind)), source,
         )  # fmt: skip
-        if group.joining:
-            state.distrust()  # A joining node may be fetching the copy that is replaced now.
+        # A node that joins, now or during the repair, may fetch the copy that is replaced.
+        state.distrust()
         for node in behind:
             await self._repair(node, state.oid, source, damaged)
         # Copy and source may still be in the page cache of their nodes.

@@ -287,13 +287,13 @@ class Comparing:
             is_missing = False
         finally:
             self._local.awaited.discard(oid)
-        if is_holders:
-            # A node that has begun to join meanwhile may have compared its copy with the old one.
-            self._gate.check(header)
-        client.reply(header, version=self._local.version(oid))
         if is_missing:
             self._local.counters.restored_objects += 1
             log.error("%s: was missing here; restored from a peer", describe_oid(oid))
+        if is_holders and header.epoch < self._gate.map.epoch:
+            # The newer map may have made this node a source, for a node that took the old copy.
+            raise Refusal(Status.STALE_EPOCH, "the holder has to compare the copies again")
+        client.reply(header, version=self._local.version(oid))
 
     def list(self, client: Client, header: Header, payload: Buffer) -> None:
         """LIST: objects and versions of a group (docs/internals/wire.md); of pool 0: the fences."""

@@ -10,7 +10,7 @@ import trio
 from e2e.soak import gate_cases, in_soak, slow
 from fakes.drive import Drive
 from sheepfs.cluster.connecting import join
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.errors import NoSpaceError, RecoveringError, SheepError
 from sheepfs.core.geometry import data_object
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.replication.resync import Resyncer
@@ -394,6 +394,72 @@ def test_a_node_that_joins_during_a_repair_is_compared_too(delayed):
                         # So the holder cannot tell by itself that the group has changed.
                         delays.enter_context(patch.object(cluster.router, "take_map"))
                     nursery.start_soon(promote_and_join)
+                    await volume.attached.crash_resync.ended.wait()
+                assert await final_copies(world, record, index=1) == {LATER}
+                nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, nodes=4, as_it_is=True)
+
+
+@in_soak
+def test_a_promotion_that_the_holder_has_not_seen_passes_on_no_old_copy():
+    """Of two joining nodes, one fails to repair its copy, and then fetches the other's."""
+    is_doubted, may_fetch, may_repair = (trio.Event() for _ in range(3))
+    resync_all, repair = Recovery._resync_all, Resyncer._repair
+
+    async def story(world, cluster):
+        record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 4)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        joiners = sorted(world.nodes, key=lambda node: node is not world.leader())[2:]
+        await end(joiners)
+        await trio.sleep(5)
+        await change(cluster, "v.raw", 0, OLD)
+        lacking, promoted = world.map().pools[4][0].away
+        unreported, faults = ExitStack(), ExitStack()
+
+        async def steps(volume):
+            await write(volume, 4 * MIB, NEW)
+            await completion(volume.flush)
+            await write_to_some(world, volume, joiners, 4 * MIB)
+
+        async def fetch_later(self, *arguments):
+            if self._local.gate.node == lacking:
+                await may_fetch.wait()
+            return await resync_all(self, *arguments)
+
+        async def repair_badly(self, node, *arguments):
+            if node == promoted:
+                is_doubted.set()
+                await may_repair.wait()
+                return await repair(self, node, *arguments)
+            failure = RecoveringError("the source does not answer")
+            with patch.object(resync_from_peer.Resyncer, "resync", side_effect=failure):
+                return await repair(self, node, *arguments)
+
+        async def promote_and_fetch():
+            await is_doubted.wait()
+            unreported.close()
+            while promoted not in world.map().pools[4][0].sync:
+                await trio.sleep(0.05)
+            with patch.object(Peers, "source", lambda self, *group: self.link(promoted)):
+                may_fetch.set()
+                await trio.sleep(2)
+            may_repair.set()
+            await trio.sleep(0.5)
+            faults.close()
+
+        with unreported, faults:
+            unreported.enter_context(patch.object(Recovery, "_report", not_yet))
+            faults.enter_context(patch.object(Recovery, "_resync_all", fetch_later))
+            async with trio.open_nursery() as nursery:
+                await start(joiners, 5)
+                await nursery.start(hold_and_die, world, record.id, steps)
+                await trio.sleep(LEASE_OVER_S)
+                async with cluster.opened(record.id) as volume:
+                    faults.enter_context(patch.object(Resyncer, "_repair", repair_badly))
+                    await volume.attach()
+                    faults.enter_context(patch.object(cluster.router, "take_map"))
+                    nursery.start_soon(promote_and_fetch)
                     await volume.attached.crash_resync.ended.wait()
                 assert await final_copies(world, record, index=1) == {LATER}
                 nursery.cancel_scope.cancel()
