@@ -108,6 +108,7 @@ def test_a_disk_behaves_as_a_file_in_memory_does(
     assert (mounted.path / "model").read_bytes() == model.getvalue()
 
 
+@in_soak
 def test_a_closed_connection_is_freed(cluster):
     """A program that connects for each job must not grow."""
 

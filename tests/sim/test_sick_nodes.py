@@ -196,7 +196,7 @@ async def back_off(world, vm, node):
     assert link.lost
 
 
-@gate_cases("(1,)", "(1, 2, 1)")
+@gate_cases("(1, 2, 1)")
 @pytest.mark.parametrize("nodes", [(1,), (1, 1, 1), (1, 2, 1)], ids=str)
 def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out(nodes):
     async def story(world, vm):
@@ -227,7 +227,7 @@ def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever(after
     with_vm(story)
 
 
-@gate_cases("1.0", "2.0")
+@gate_cases("1.0")
 @pytest.mark.parametrize("works_s", [1.0, 2.0, 4.0])
 def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
     async def story(world, vm):
@@ -248,7 +248,7 @@ def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
     with_vm(story)
 
 
-@gate_cases("pause-leader", "slow disk-follower")
+@gate_cases("slow disk-follower")
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("spell", ["pause", "slow disk", "slow link"])
 def test_a_short_spell_takes_no_node_out(spell, role):
