@@ -286,17 +286,9 @@ class Resyncer:
         cluster_map = router.map
         pool, pg = cluster_map.place(state.oid)
         group = cluster_map.pools[pool][pg]
-        links = [router.link(node) for node in group.sync]
-        if not all(links) or not cluster_map.writable(pool, pg):
+        if not cluster_map.writable(pool, pg):
             return False
-        found: dict[int, tuple[int, int] | None] = {}
-        refused: list[SheepError] = []
-        async with trio.open_nursery() as nursery:
-            for link in links:
-                if link is not None:
-                    nursery.start_soon(self._stat, link, state, found, refused)
-        if refused:
-            raise refused[0]
+        found = await self._stat_members(state, group.sync)
         if len(found) < len(group.sync) or router.map.pools[pool][pg] != group:
             return False
         copies = {node: copy for node, copy in found.items() if copy is not None}
@@ -316,18 +308,8 @@ class Resyncer:
                 await self._repair_edges(write, group.sync)
                 if router.map is not cluster_map:
                     return False
-            if not state.is_uneven and await self._doubted(group.joining, {state.oid: best}):
-                state.distrust()
-                self._unflushed.add(state)
-            if state.is_uneven and source is not None:
-                # Members that join have no say, but may have a newer copy.
-                for node in group.joining:
-                    if not await self._repair(node, state.oid, source, damaged):
-                        return False
-                    # An outage could undo the repair. If the node is a sync member by then, its
-                    # old copy could win.
-                    if not await self._has_flushed(node):
-                        return False
+            if not await self._resync_joining(state, group.joining, best, source, damaged):
+                return False
             if router.map.pools[pool][pg] != group:
                 return False  # A new member may have fetched a copy before that was repaired.
             state.trust(best[0])
@@ -346,6 +328,49 @@ class Resyncer:
         # Copy and source may still be in the page cache of their nodes.
         self._unflushed.add(state)
         return False
+
+    async def _stat_members(
+        self, state: ObjectState, nodes: Sequence[int]
+    ) -> dict[int, tuple[int, int] | None]:
+        """Return the version and lineage of each node that answers; None if it has no good copy.
+
+        No node is asked unless all are connected. Raises SheepError: a retry cannot help.
+        """
+        links = [link for node in nodes if (link := self._router.link(node))]
+        if len(links) < len(nodes):
+            return {}
+        found: dict[int, tuple[int, int] | None] = {}
+        refused: list[SheepError] = []
+        async with trio.open_nursery() as nursery:
+            for link in links:
+                nursery.start_soon(self._stat, link, state, found, refused)
+        if refused:
+            raise refused[0]
+        return found
+
+    async def _resync_joining(
+        self,
+        state: ObjectState,
+        joining: Sequence[int],
+        agreed: tuple[int, int],
+        source: int | None,
+        damaged: set[int],
+    ) -> bool:
+        """Give joining nodes the copy on which all sync members agree; False to try again."""
+        if not state.is_uneven and await self._doubted(joining, {state.oid: agreed}):
+            state.distrust()
+            self._unflushed.add(state)
+        if not state.is_uneven or source is None:
+            return True
+        # Members that join have no say, but may have a newer copy.
+        for node in joining:
+            if not await self._repair(node, state.oid, source, damaged):
+                return False
+            # An outage could undo the repair. If the node is a sync member by then, its old copy
+            # could win.
+            if not await self._has_flushed(node):
+                return False
+        return True
 
     async def _repair_edges(self, write: ObjectWrite, nodes: tuple[int, ...]) -> None:
         """Let the members repair the damage for which none of them has accepted a write.
