@@ -58,6 +58,8 @@ class Fault(Enum):
     """The server carries the request out; then the connection is reset."""
     SHORT = auto()
     """The connection ends in the middle of the reply's body."""
+    STALLED = auto()
+    """The reply stops in the middle of its body, until the client gives up."""
     DAMAGED = auto()
     """A bit of the request's body is flipped."""
 
@@ -159,9 +161,11 @@ class _Handler(BaseHTTPRequestHandler):
                 self.send_header(name, text)
         self.send_header("Content-Length", str(len(reply.body)))
         self.end_headers()
-        if failure is Fault.SHORT:
+        if failure in (Fault.SHORT, Fault.STALLED):
             self.close_connection = True
             self.wfile.write(reply.body[: len(reply.body) // 2])
+            if failure is Fault.STALLED:
+                self.rfile.read()
         elif request.method != "HEAD":
             self.wfile.write(reply.body)
 

@@ -36,6 +36,7 @@ from botocore.config import Config
 from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.loaders import JSONFileLoader
 from botocore.parsers import ResponseParserError
+from urllib3.exceptions import HTTPError
 
 from sheepfs.admin.backup.targets.s3_errors import refusal, tls_failure
 from sheepfs.admin.backup.targets.store import (
@@ -187,6 +188,17 @@ def _protect_body(request: Any, **_: Any) -> None:
         del request.headers["Expect"]
 
 
+def _check_refusal_is_whole(response_dict: dict[str, Any], **_: Any) -> None:
+    """Have a download repeated if its refusal was cut short, which botocore does not notice.
+
+    Without its body, "no such object" looks like the 404 of a proxy that has lost its server.
+    """
+    announced = response_dict["headers"].get("content-length", "")
+    is_refusal = response_dict["status_code"] >= 300
+    if is_refusal and announced.isdecimal() and len(response_dict["body"]) < int(announced):
+        raise UnreachableError("the reply is cut short")
+
+
 class _ModelFiles(JSONFileLoader):  # type: ignore[misc]
     """Loads botocore's models as plain dicts without help texts, which halves their memory."""
 
@@ -267,6 +279,7 @@ class S3Store(Bucket):
         )
         for operation in ("PutObject", "DeleteObjects", "PutObjectRetention"):
             client.meta.events.register(f"before-sign.s3.{operation}", _protect_body)
+        client.meta.events.register("before-parse.s3.GetObject", _check_refusal_is_whole)
         return client
 
     def _ca_file(self, ca: str) -> str | bool:
@@ -479,6 +492,7 @@ class S3Store(Bucket):
             except (
                 exceptions.BotoCoreError,
                 exceptions.ClientError,
+                HTTPError,
                 ResponseParserError,
                 SheepError,
             ) as error:
@@ -537,6 +551,9 @@ def _explain(error: Any) -> tuple[type[SheepError], str]:
         return UnreachableError, f"{error} ({cause})" if cause else str(error)
     if isinstance(error, exceptions.HTTPClientError | exceptions.IncompleteReadError):
         return UnreachableError, str(error)
+    if isinstance(error, HTTPError):
+        # While it reads the body of a download's reply, botocore lets some of urllib3's through.
+        return UnreachableError, f"the reply broke off ({error})"
     if isinstance(error, ResponseParserError):
         return UnreachableError, "the reply is cut short, or not from an S3 server"
     return UsageError, str(error)

@@ -72,6 +72,14 @@ def test_every_request_outlasts_errors_resets_and_short_replies(connect, proxy):
         assert not list(store.list(""))
 
 
+@pytest.mark.parametrize("fault", [Fault.SHORT, Fault.STALLED])
+def test_a_refusal_that_breaks_off_is_asked_for_again(connect, proxy, fault):
+    store = connect(timeout_s=0.5)
+    proxy.fail_next(fault)
+    with pytest.raises(MissingError):
+        store.get("absent")
+
+
 def test_an_upload_that_is_damaged_on_its_way_is_sent_again(connect, proxy):
     store = connect()
     for data in (DATA, DATA * 600):
