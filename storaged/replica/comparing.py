@@ -30,7 +30,7 @@ from sheepfs.core.wire import (
 from storaged.net.server import Client
 from storaged.replica import comparison
 from storaged.replica.fences import Fences
-from storaged.replica.gate import Refusal, check_token
+from storaged.replica.gate import Refusal, Role, check_token
 from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer, Work
@@ -290,7 +290,9 @@ class Comparing:
         if is_missing:
             self._local.counters.restored_objects += 1
             log.error("%s: was missing here; restored from a peer", describe_oid(oid))
-        if is_holders and header.epoch < self._gate.map.epoch:
+        # The check refuses if the group has changed meanwhile. A mere promotion passes it.
+        is_source = is_holders and self._gate.check(header) is Role.SYNC
+        if is_source and header.epoch < self._gate.map.epoch:
             # The newer map may have made this node a source, for a node that took the old copy.
             raise Refusal(Status.STALE_EPOCH, "the holder has to compare the copies again")
         client.reply(header, version=self._local.version(oid))

@@ -468,6 +468,90 @@ def test_a_promotion_that_the_holder_has_not_seen_passes_on_no_old_copy():
 
 
 @in_soak
+def test_a_node_that_joins_while_the_members_are_made_equal_is_repaired_too():
+    """A member has lost an object. A node compares with that member before its repair."""
+    is_found, may_repair, repair = trio.Event(), trio.Event(), Resyncer._repair
+
+    async def repair_late(*arguments):
+        is_found.set()
+        await may_repair.wait()
+        return await repair(*arguments)
+
+    async def story(world, cluster):
+        record, (_, lacking), joiner = await disk_with_a_node_down(world, cluster)
+        oid, source = data_object(record.layer, 0), id_of(lacking)
+
+        async def lose_object(volume):
+            lacking._daemon._objects.delete(oid)
+
+        async def join_meanwhile():
+            await is_found.wait()
+            with patch.object(Peers, "source", lambda self, *group: self.link(source)):
+                await start([joiner], 3)
+            assert is_joining(world)
+            may_repair.set()
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(hold_and_die, world, record.id, lose_object)
+            await trio.sleep(LEASE_OVER_S)
+            nursery.start_soon(join_meanwhile)
+            with (
+                patch.object(Recovery, "_report", not_yet),
+                patch.object(Resyncer, "_repair", repair_late),
+            ):
+                await resync(cluster, record)
+            await world.wait_whole()
+            await trio.sleep(2)
+            assert oid in Drive(joiner.disk).objects()
+            assert await final_copies(world, record) == {NEW}
+            nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+async def make_maps(every_s):
+    """Have the leader commit maps that differ only in their epochs."""
+    decide, due = Leader._decide, trio.current_time()
+
+    async def decide_anew(self, seen):
+        nonlocal due
+        if trio.current_time() < due:
+            await decide(self, seen)
+        elif await self._commit(seen, following := seen.map.with_changes(), None):
+            due = trio.current_time() + every_s
+            self._publish(following)
+
+    with patch.object(Leader, "_decide", decide_anew):
+        await trio.sleep_forever()
+
+
+@in_soak
+def test_maps_that_leave_a_group_alone_do_not_void_its_repairs():
+    """The joining node reaches no source, so its repair takes longer than the next map."""
+
+    async def story(world, cluster):
+        record, members, joiner = await disk_with_a_node_down(world, cluster)
+        await change(cluster, "v.raw", 4 * MIB, NEW)
+        configure(world, "recovery", RecoveryRecord(paused=True))
+        await start([joiner], 5)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(write_and_die, world, record.id, members, 0)
+            await trio.sleep(LEASE_OVER_S)
+            nursery.start_soon(make_maps, 0.5)
+            async with cluster.opened(record.id) as volume:
+                cut_off(world, joiner.name, *(node.name for node in members))
+                await volume.attach()
+                epoch = world.map().epoch
+                with trio.fail_after(5):
+                    assert await read_bytes(volume, 0, 4096) == NEW
+                assert is_joining(world)
+                assert world.map().epoch > epoch
+            nursery.cancel_scope.cancel()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@in_soak
 def test_an_outage_does_not_undo_the_repair_of_a_node_that_was_just_promoted():
     reports, joined = [], Leader.joined
 
