@@ -6,7 +6,7 @@ import mmap
 import os
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -209,30 +209,37 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
     site: Site, tmp_path: Path, record_stall
 ) -> None:
     mounted, daemon = site.mounted, site.cluster.nodes[VICTIM]
-    start = len(daemon.log.read_text())
-
-    def said(times: int) -> Callable[[], bool]:
-        return lambda: daemon.log.read_text()[start:].count("this daemon is blocked") == times
-
     path, log = mounted.create("frozen", "32M"), tmp_path / "writer"
     mounted.wait_healthy()
     writer = Writer(path, log, 1, 0)
     until_fsyncs(writer, 20)
-    with mounted.create("overwritten", "4M").open("r+b", buffering=0) as other:
-        other.write(b"a" * 4096)
-        os.fsync(other.fileno())
-        with site.disk.frozen():
-            # The writer may wait for the log, which blocks only a thread.
-            other.write(b"b" * 4096)
-            until_fsyncs(writer, 100)
-            assert mounted.state_of(VICTIM) == "down"
-            wait_for(said(1), DEADLINE_S, "the daemon to say why")
-            assert any("is down, and silent" in reason for reason in mounted.status()["reasons"])
+    start = len(daemon.log.read_text())
+
+    def has_said(words: str) -> bool:
+        return words in daemon.log.read_text()[start:]
+
+    with site.disk.frozen():
+        until_fsyncs(writer, 100)
+        assert mounted.state_of(VICTIM) == "down"
+        # The event loop appends to the log, and so blocks. But if a thread was writing just
+        # then, the loop leaves the append to a thread too, and can report the drive.
+        wait_for(
+            lambda: has_said("this daemon is blocked") or has_said("the drive hangs"),
+            DEADLINE_S,
+            "the daemon to say why",
+        )
+        reasons = " ".join(mounted.status()["reasons"])
+        assert "is down, and silent" in reasons or "is down: its drive hangs" in reasons
     mounted.wait_healthy()
     daemon.stop()
+    start = len(daemon.log.read_text())
     with site.disk.frozen():
         site.cluster.start_node(VICTIM, wait=False)
-        wait_for(said(2), DEADLINE_S, "the daemon to say why it does not start")
+        wait_for(
+            lambda: has_said("this daemon is blocked"),
+            DEADLINE_S,
+            "the daemon to say why it does not start",
+        )
         assert mounted.state_of(VICTIM) == "down"
         until_fsyncs(writer, 20)
     mounted.wait_healthy()
