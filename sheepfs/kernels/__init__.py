@@ -12,7 +12,8 @@ import hashlib
 import logging
 import os
 from functools import cache
-from importlib import import_module
+from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from importlib.util import module_from_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar, cast
@@ -59,7 +60,16 @@ def compiled(name: str) -> ModuleType:
     if not is_current(name):
         state = "compiled from other source" if module_path(name).exists() else "not compiled"
         raise ImportError(f"{name}.c is {state}: run python -m sheepfs.kernels.build")
-    return import_module(f"{__name__}._{name}")
+    return _load(name)
+
+
+@cache
+def _load(name: str) -> ModuleType:
+    """Load the file that was checked. An import would prefer one with a more specific suffix."""
+    loader = ExtensionFileLoader(f"{__name__}._{name}", str(module_path(name)))
+    module = module_from_spec(ModuleSpec(loader.name, loader, origin=loader.path))
+    loader.exec_module(module)
+    return module
 
 
 @cache

@@ -100,6 +100,11 @@ def test_quickstart_gives_a_mount_a_console_and_the_api(programs, tmp_path):
         LocalCluster(tmp_path / ".sheepfs").destroy()
 
 
+def test_the_kernels_have_names_that_every_python_knows(programs):
+    found = {file.name for file in programs.parent.glob("lib/*/site-packages/sheepfs/kernels/*.so")}
+    assert found == {f"_{name}.abi3.so" for name in kernels.names()}
+
+
 def test_an_installation_knows_its_version(programs, tmp_path):
     assert run(programs / "sheepctl", "--version", cwd=tmp_path) == f"sheepctl {__version__}\n"
     assert any(programs.parent.glob(f"lib/*/site-packages/sheepfs-{__version__}.dist-info"))

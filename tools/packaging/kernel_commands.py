@@ -58,6 +58,10 @@ class CopyModules(build_py):  # type: ignore[misc]
 class CompileKernels(build_ext):  # type: ignore[misc]
     """Compile as a checkout does. Where that fails, the installation works with the twins."""
 
+    def get_ext_filename(self, fullname: str) -> str:
+        """Use the loader's suffix. On Python 3.15, setuptools would add the platform to it."""
+        return str(Path(*fullname.split("."))) + kernels.SUFFIX
+
     def build_extension(self, extension: Extension) -> None:
         target = Path(self.get_ext_fullpath(extension.name))
         target.unlink(missing_ok=True)

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from importlib.machinery import EXTENSION_SUFFIXES
 
 import pytest
 
@@ -82,6 +83,12 @@ def test_a_module_of_another_processor_is_not_used_and_is_built_again(tree):
     module.write_bytes(module.read_bytes().replace(os.uname().machine.encode(), b"other"))
     assert tree.ask()[0] == TWIN
     tree.build()
+    assert tree.ask() == (COMPILED, "")
+
+
+def test_a_module_under_a_name_that_python_prefers_is_not_loaded(tree):
+    tree.build()
+    (tree.folder / f"_probe{EXTENSION_SUFFIXES[0]}").write_text("left by another build")
     assert tree.ask() == (COMPILED, "")
 
 
