@@ -18,6 +18,8 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -330,6 +332,10 @@ class Attachment:
         if record.generation != self.generation or (lock and not self._owns(lock)):
             self.lost.set()
             return None
+        if lock is None:
+            # Other hosts have shown the present time meanwhile. A change that came later in the
+            # same second would look like none, so the disk's time passes all of theirs.
+            self.stamp = max(self.stamp, math.floor(time.time()) + 1.0)
         return name, record, lock
 
     def _owns(self, lock: KeyValue) -> bool:

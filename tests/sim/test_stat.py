@@ -198,6 +198,19 @@ def test_a_holder_without_etcd_goes_on_and_its_changes_show():
     tell_two(story)
 
 
+@in_soak
+def test_a_holder_that_returns_to_etcd_passes_the_time_that_others_have_assumed():
+    async def story(two):
+        two.lose_etcd()
+        await trio.sleep(LEASE_OVER_S + 1.01 - time.time() % 1)
+        assumed = await second(two, after_s=0)
+        await two.write(b"b")
+        two.heal()
+        assert await second(two, after_s=COUNTED_S) > assumed
+
+    tell_two(story)
+
+
 def test_an_open_file_has_attributes_without_etcd():
     async def story(two):
         async with two.on_the_other():
