@@ -92,6 +92,8 @@ class Attachment:
     """No holder has checked the record since a restore of metadata, so it may be outdated."""
     stamp: float = field(default=0.0, kw_only=True)
     """The time of this holder's last change, or 0 (sheepfs.volume.stamping)."""
+    assumed_time: float = field(default=0.0, kw_only=True)
+    """When the lock was last found missing, or 0. Other hosts may have shown that time."""
     quotas: Quotas | None = field(default=None, repr=False, kw_only=True)
     """Limit the VDI's growth; None: nothing does."""
 
@@ -201,7 +203,8 @@ class Attachment:
         def last(record: VdiRecord) -> VdiRecord:
             # This holder's report still counts for an unclean record, and must not undo a `touch`.
             overruled = 0.0 if clean else max(self.stamp, record.touched_after)
-            modified = shown_time(record, self.stamp)
+            # A clean record is from an earlier try whose reply was lost.
+            modified = record.modified if record.clean else shown_time(record, self.stamp)
             return dataclasses.replace(
                 change(record),
                 clean=clean,
@@ -332,11 +335,18 @@ class Attachment:
         if record.generation != self.generation or (lock and not self._owns(lock)):
             self.lost.set()
             return None
-        if lock is None:
-            # Other hosts have shown the present time meanwhile. A change that came later in the
-            # same second would look like none, so the disk's time passes all of theirs.
-            self.stamp = max(self.stamp, math.floor(time.time()) + 1.0)
+        if lock is None and not record.clean:
+            self._pass_assumed_time(record)
         return name, record, lock
+
+    def _pass_assumed_time(self, record: VdiRecord) -> None:
+        """Date our changes after the present, which other hosts show while the lock is gone.
+
+        Otherwise a change within the second that one of them has shown would look like none.
+        """
+        self.assumed_time = time.time()
+        if self.stamp > record.touched_after:
+            self.stamp = max(self.stamp, math.floor(self.assumed_time) + 1.0)
 
     def _owns(self, lock: KeyValue) -> bool:
         try:

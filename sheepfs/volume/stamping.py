@@ -46,7 +46,7 @@ class Stamps:
         if not self._changed:
             return
         held, now = self._attachment, trio.current_time()
-        last = shown_time(held.record, held.stamp)
+        last = max(shown_time(held.record, held.stamp), held.assumed_time)
         if self._was_empty and not held.stamp:
             # Tools notice the new size. So a file that was just copied in need not be dated ahead.
             held.stamp = min(

@@ -199,14 +199,44 @@ def test_a_holder_without_etcd_goes_on_and_its_changes_show():
 
 
 @in_soak
-def test_a_holder_that_returns_to_etcd_passes_the_time_that_others_have_assumed():
+@pytest.mark.parametrize("has_written", [True, False])
+def test_a_holder_that_returns_to_etcd_passes_the_time_that_others_have_assumed(has_written):
     async def story(two):
+        if not has_written:
+            await two.volume.detach()
+            await two.volume.attach()
         two.lose_etcd()
         await trio.sleep(LEASE_OVER_S + 1.01 - time.time() % 1)
         assumed = await second(two, after_s=0)
         await two.write(b"b")
         two.heal()
         assert await second(two, after_s=COUNTED_S) > assumed
+
+    tell_two(story)
+
+
+@in_soak
+@pytest.mark.parametrize("ahead_s", [-3600, 3600])
+def test_a_time_that_a_user_has_set_outlasts_the_holders_lock(ahead_s):
+    async def story(two):
+        chosen = time.time() + ahead_s
+        await two.one.set_attributes(two.vdi, modified=chosen)
+        two.lose_etcd()
+        await trio.sleep(LEASE_OVER_S)
+        two.heal()
+        assert await second(two, after_s=COUNTED_S) == int(chosen)
+
+    tell_two(story)
+
+
+@in_soak
+def test_a_detach_that_is_repeated_keeps_the_time_that_a_user_has_set():
+    async def story(two):
+        attachment = two.volume.attachment
+        await two.one.set_attributes(two.vdi, modified=1e9)
+        await two.volume.detach()
+        await attachment.detach(lambda record: record)
+        assert await second(two) == 1e9
 
     tell_two(story)
 
