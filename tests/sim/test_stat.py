@@ -199,18 +199,32 @@ def test_a_holder_without_etcd_goes_on_and_its_changes_show():
 
 
 @in_soak
-@pytest.mark.parametrize("has_written", [True, False])
-def test_a_holder_that_returns_to_etcd_passes_the_time_that_others_have_assumed(has_written):
+def test_a_holder_that_returns_to_etcd_passes_the_time_that_others_have_assumed():
     async def story(two):
-        if not has_written:
-            await two.volume.detach()
-            await two.volume.attach()
         two.lose_etcd()
         await trio.sleep(LEASE_OVER_S + 1.01 - time.time() % 1)
         assumed = await second(two, after_s=0)
         await two.write(b"b")
         two.heal()
         assert await second(two, after_s=COUNTED_S) > assumed
+
+    tell_two(story)
+
+
+@in_soak
+def test_a_first_write_just_after_the_lock_is_back_gets_the_next_second():
+    async def story(two):
+        await two.volume.detach()
+        await two.volume.attach()
+        two.lose_etcd()
+        await trio.sleep(LEASE_OVER_S)
+        two.heal()
+        while not await two.other.store.get(two.other.catalog.keys.lock(two.vdi)):
+            await trio.sleep(0.01)
+        returned = int(time.time())
+        await two.write(b"b")
+        assert int(time.time()) == returned
+        assert await second(two) > returned
 
     tell_two(story)
 
