@@ -52,8 +52,9 @@ def use(root: Path, disk: Path) -> None:
         host.boot()
         host.type("sheepctl cluster init 10.0.0.1")
         add_a_disk(host)
-        # As after an upgrade from a version without these services.
-        host.type("systemctl disable --now sheepfs-export.timer; rm -rf /var/lib/sheepfs-metadata")
+        # As after an upgrade from a version without these services. They would recreate the folder.
+        host.type("systemctl disable --now sheepfs-export.timer")
+        host.type("systemctl stop sheepfs-export sheepfs-follow; rm -rf /var/lib/sheepfs-metadata")
         host.type("systemctl stop sheepfs-linger; dpkg -i /root/sheepfs_*.deb")
         is_active = "systemctl is-active sheepfs-linger || true"
         wait_for(lambda: host.type(is_active) == "active\n", WAIT_S, "the upgrade to start it")
