@@ -93,7 +93,7 @@ class Attachment:
     stamp: float = field(default=0.0, kw_only=True)
     """The time of this holder's last change, or 0 (sheepfs.volume.stamping)."""
     assumed_time: float = field(default=0.0, kw_only=True)
-    """When the lock was last found missing, or 0. Other hosts may have shown that time."""
+    """The latest time that other hosts may have shown while our lock was gone, or 0."""
     quotas: Quotas | None = field(default=None, repr=False, kw_only=True)
     """Limit the VDI's growth; None: nothing does."""
 
@@ -344,7 +344,8 @@ class Attachment:
 
         Otherwise a change within the second that one of them has shown would look like none.
         """
-        self.assumed_time = time.time()
+        # They go on until our transaction has arrived, which may be in the next second.
+        self.assumed_time = time.time() + 1.0
         if self.stamp > record.touched_after:
             self.stamp = max(self.stamp, math.floor(self.assumed_time) + 1.0)
 
