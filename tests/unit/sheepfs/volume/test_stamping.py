@@ -16,7 +16,9 @@ START = 1.8e9
 async def test_a_change_at_the_greatest_lead_gets_one_later_second(autojump_clock, monkeypatch):
     monkeypatch.setattr(time, "time", lambda: START + trio.current_time())
     ahead = time.time() + MOST_LEAD_S + 0.5
-    held = SimpleNamespace(record=VdiRecord(1, 5, 3, 1, 1, 1, modified=ahead), stamp=0.0)
+    held = SimpleNamespace(
+        record=VdiRecord(1, 5, 3, 1, 1, 1, modified=ahead), stamp=0.0, assumed_time=0.0
+    )
     stamps = Stamps(held)
     stamps.note(time.time())
     seen = []
@@ -32,7 +34,9 @@ async def test_each_change_gets_a_second_after_the_clock_was_set_back(
     ahead_s, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(time, "time", lambda: START + trio.current_time())
-    held = SimpleNamespace(record=VdiRecord(1, 5, 3, 1, 1, 1), stamp=START + ahead_s)
+    held = SimpleNamespace(
+        record=VdiRecord(1, 5, 3, 1, 1, 1), stamp=START + ahead_s, assumed_time=0.0
+    )
     stamps = Stamps(held)
     for _ in range(5):
         before = held.stamp
