@@ -81,6 +81,15 @@ async def disk_with_a_node_down(world, cluster):
     return record, members, joiner
 
 
+async def disk_with_two_nodes_down(world, cluster):
+    record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 4)
+    await change(cluster, "v.raw", 4 * MIB, OLD)
+    joiners = sorted(world.nodes, key=lambda node: node is not world.leader())[2:]
+    await end(joiners)
+    await trio.sleep(5)
+    return record, joiners
+
+
 async def resync(cluster, record):
     async with cluster.opened(record.id) as volume:
         await volume.attach()
@@ -273,6 +282,21 @@ def refuse_write(stack, node, offset):
         stack.enter_context(patch.object(SegmentChanges, name, replacement))
 
 
+async def begin_write_and_flush(volume, offset):
+    volume.write(offset, LATER, lambda code: None)
+    await trio.sleep(0.05)
+    volume.flush(lambda code: None)
+    await trio.sleep(0.05)
+
+
+async def lose_member(world, member):
+    """End a member, and wait until the map shows that its group has changed."""
+    changed = world.map().pools[3][0].changed
+    await end([member])
+    while world.map().pools[3][0].changed == changed:
+        await trio.sleep(0.02)
+
+
 @in_soak
 @pytest.mark.parametrize("meanwhile", ["the next write is undone", "the group changes"])
 def test_a_copy_from_a_member_that_lagged_does_not_count(meanwhile):
@@ -308,10 +332,7 @@ def test_a_copy_from_a_member_that_lagged_does_not_count(meanwhile):
             cut_off(world, "vm", by_id[lagging].name)
             with patch.object(Peers, "source", lambda self, *group: self.link(confirming)):
                 for offset in (0, 8192) if is_undone else (0,):
-                    volume.write(offset, LATER, lambda code: None)
-                    await trio.sleep(0.05)
-                    volume.flush(lambda code: None)
-                    await trio.sleep(0.05)
+                    await begin_write_and_flush(volume, offset)
             may_copy.set()
             await is_pulled.wait()
             world.network.repair()
@@ -319,10 +340,7 @@ def test_a_copy_from_a_member_that_lagged_does_not_count(meanwhile):
                 await is_halfway.wait()
             else:
                 await trio.sleep(0.7)
-                changed = world.map().pools[3][0].changed
-                await end([by_id[confirming]])
-                while world.map().pools[3][0].changed == changed:
-                    await trio.sleep(0.02)
+                await lose_member(world, by_id[confirming])
                 await trio.sleep(0.1)
             may_finish.set()
             await trio.sleep(0.1)
@@ -359,12 +377,8 @@ def test_a_node_that_joins_during_a_repair_is_compared_too(delayed):
         stack.enter_context(patch.object(owner, name, late))
 
     async def story(world, cluster):
-        record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 4)
-        await change(cluster, "v.raw", 4 * MIB, OLD)
-        *_, first, second = sorted(world.nodes, key=lambda node: node is not world.leader())
+        record, (first, second) = await disk_with_two_nodes_down(world, cluster)
         promoted = id_of(first)
-        await end([first, second])
-        await trio.sleep(5)
         unreported, delays = ExitStack(), ExitStack()
 
         async def promote_and_join():
@@ -408,11 +422,7 @@ def test_a_promotion_that_the_holder_has_not_seen_passes_on_no_old_copy():
     resync_all, repair = Recovery._resync_all, Resyncer._repair
 
     async def story(world, cluster):
-        record = await cluster.catalog.vdis.create("v.raw", 8 * MIB, 4)
-        await change(cluster, "v.raw", 4 * MIB, OLD)
-        joiners = sorted(world.nodes, key=lambda node: node is not world.leader())[2:]
-        await end(joiners)
-        await trio.sleep(5)
+        record, joiners = await disk_with_two_nodes_down(world, cluster)
         await change(cluster, "v.raw", 0, OLD)
         lacking, promoted = world.map().pools[4][0].away
         unreported, faults = ExitStack(), ExitStack()
