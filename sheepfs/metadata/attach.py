@@ -340,11 +340,12 @@ class Attachment:
         return name, record, lock
 
     def _pass_assumed_time(self, record: VdiRecord) -> None:
-        """Date our changes after the present, which other hosts show while the lock is gone.
+        """Give our changes a later time than other hosts have shown while our lock was gone.
 
-        Otherwise a change within the second that one of them has shown would look like none.
+        Those hosts assume a change, and show the current time. If our last change had the same
+        whole second, a tool such as rsync would take the disk for unchanged.
         """
-        # They go on until our transaction has arrived, which may be in the next second.
+        # They do so until our next transaction arrives in etcd, which may be in the next second.
         self.assumed_time = time.time() + 1.0
         if self.stamp > record.touched_after:
             self.stamp = max(self.stamp, math.floor(self.assumed_time) + 1.0)
