@@ -8,7 +8,6 @@ import json
 import shutil
 import sys
 from contextlib import suppress
-from urllib.request import urlopen
 
 import pytest
 
@@ -16,6 +15,7 @@ from e2e.mounted_cluster import QuickCluster
 from e2e.soak import in_soak
 from fakes.alert_receivers import mail_server, webhook
 from fakes.etcd_process import free_ports
+from sheepctl.quickstart.local_cluster import direct_opener
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
 pytestmark = in_soak
@@ -76,7 +76,8 @@ def expect(servers, title, text=""):
 
 def test_a_finding_and_its_mute_reach_the_metrics(cluster, tmp_path):
     def is_shown():
-        with suppress(OSError), urlopen(f"http://{address}/metrics", timeout=DEADLINE_S) as page:
+        url = f"http://{address}/metrics"
+        with suppress(OSError), direct_opener().open(url, timeout=DEADLINE_S) as page:
             return wanted in page.read().decode()
         return False
 

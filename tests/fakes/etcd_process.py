@@ -8,13 +8,12 @@ import signal
 import socket
 import subprocess
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from sheepctl.quickstart.local_cluster import direct_opener
 from sheepfs.identity.credentials import Identity
 
 START_S = 60.0
@@ -109,17 +108,14 @@ class EtcdProcess:
         """Wait until it serves."""
         assert self._process is not None
         url = self._url
-        secure = urllib.request.HTTPSHandler(
-            context=Identity(self._identity).client() if self._identity else None
-        )
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
+        opener = direct_opener(Identity(self._identity).client() if self._identity else None)
         deadline = time.monotonic() + START_S
         while True:
             try:
                 with opener.open(f"{url}/health", timeout=1) as reply:
                     if b"true" in reply.read():
                         return
-            except (urllib.error.URLError, OSError):
+            except OSError:
                 pass
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.stop()

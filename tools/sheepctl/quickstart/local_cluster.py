@@ -22,7 +22,8 @@ from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
+from urllib.error import HTTPError
 
 from sheepctl.quickstart.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
 from sheepfs.identity.authority import Authority, new_id
@@ -61,10 +62,19 @@ def unmount_lazily(path: Path) -> None:
         subprocess.run(["fusermount3", "-uz", str(path)], capture_output=True, check=False)
 
 
+class _ErrorReplyCloser(urllib.request.HTTPDefaultErrorHandler):
+    """Closes an error reply, whose socket urllib leaves open for as long as the error lives."""
+
+    def http_error_default(self, req: Any, fp: Any, code: int, msg: str, hdrs: Any) -> NoReturn:
+        error = HTTPError(req.full_url, code, msg, hdrs, fp)
+        error.close()
+        raise error
+
+
 def direct_opener(context: ssl.SSLContext | None = None) -> urllib.request.OpenerDirector:
     """Return an opener that ignores `http_proxy`: a proxy cannot reach this host's loopback."""
     secure = urllib.request.HTTPSHandler(context=context)
-    return urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}), secure, _ErrorReplyCloser)
 
 
 def _as_etcd_reports(argument: str) -> str:
