@@ -263,14 +263,17 @@ class Attachment:
         Raises:
             LeaseGoneError: the new lease has expired too; retry with the next one.
         """
+        was_gone = False
 
         async def decide(draft: Draft) -> VdiRecord | None:
+            nonlocal was_gone
             if lease.lost.is_set():
                 raise LeaseGoneError(f"disk {self.vdi}: the new lease has ended, too")
             ours = await self._read_ours(draft)
             if ours is None:
                 return None
             _, record, lock = ours
+            was_gone = was_gone or lock is None
             if lock is None or lock.lease != lease.lease:
                 self.put_lock(lease.lease, draft)
             return record
@@ -285,6 +288,9 @@ class Attachment:
                     continue
                 if record is not None:
                     self.record = record
+                    if was_gone:
+                        # Not earlier: hosts that see no lock would pass the new time, too.
+                        self._pass_assumed_time(record)
                     log.info("disk %d: lock reacquired after the lease expired", self.vdi)
                 return
 
@@ -305,6 +311,8 @@ class Attachment:
         name, record, lock = ours
         if lock is None and not releases:
             raise LockGoneError(f"the lock on disk {name!r} ended with its lease")
+        if lock is None and not record.clean:
+            self._pass_assumed_time(record)
         changed = change(record)
         draft.put(self.catalog.keys.vdi(name), changed)
         if more is not None:
@@ -335,18 +343,16 @@ class Attachment:
         if record.generation != self.generation or (lock and not self._owns(lock)):
             self.lost.set()
             return None
-        if lock is None and not record.clean:
-            self._pass_assumed_time(record)
         return name, record, lock
 
     def _pass_assumed_time(self, record: VdiRecord) -> None:
         """Give our changes a later time than other hosts have shown while our lock was gone.
 
-        Those hosts assume a change, and show the current time. If our last change had the same
-        whole second, a tool such as rsync would take the disk for unchanged.
+        Those hosts assume a change. They show the current time, or the second after our stamp if
+        that is later. If our last change had the same whole second, a tool such as rsync would take
+        the disk for unchanged.
         """
-        # They do so until our next transaction arrives in etcd, which may be in the next second.
-        self.assumed_time = time.time() + 1.0
+        self.assumed_time = max(time.time(), self.stamp) + 1.0
         if self.stamp > record.touched_after:
             self.stamp = max(self.stamp, math.floor(self.assumed_time) + 1.0)
 

@@ -230,6 +230,51 @@ def test_a_first_write_just_after_the_lock_is_back_gets_the_next_second():
 
 
 @in_soak
+@pytest.mark.parametrize("has_written", [True, False])
+@pytest.mark.parametrize("delay_s", [0.5, 1.5, 3.5])
+def test_a_write_after_a_slow_return_of_the_lock_gets_a_later_second(has_written, delay_s):
+    async def story(two):
+        client, lock = two.world.clients["mount"], two.one.catalog.keys.lock(two.vdi)
+        commit, assumed = client.commit, []
+
+        async def commit_the_lock_late(transaction, *more, **named):
+            if not assumed and lock in repr(transaction):
+                await trio.sleep(delay_s)
+                assumed.append(await second(two, after_s=0))
+            return await commit(transaction, *more, **named)
+
+        if not has_written:
+            await two.volume.detach()
+            await two.volume.attach()
+        two.lose_etcd()
+        await trio.sleep(LEASE_OVER_S)
+        client.commit = commit_the_lock_late
+        two.heal()
+        while not await two.other.store.get(lock):
+            await trio.sleep(0.01)
+        await two.write(b"b")
+        assert await second(two, after_s=COUNTED_S) > assumed[0]
+
+    tell_two(story)
+
+
+@in_soak
+def test_a_holder_whose_time_is_ahead_passes_the_time_that_others_have_assumed():
+    async def story(two):
+        set_clock(two, "mount", 3600)
+        await two.write(b"b")
+        set_clock(two, "mount", 0)
+        await trio.sleep(SOON_S)
+        two.lose_etcd()
+        assumed = await second(two, after_s=LEASE_OVER_S)
+        await two.write(b"c")
+        two.heal()
+        assert await second(two, after_s=COUNTED_S) > assumed
+
+    tell_two(story)
+
+
+@in_soak
 @pytest.mark.parametrize("ahead_s", [-3600, 3600])
 def test_a_time_that_a_user_has_set_outlasts_the_holders_lock(ahead_s):
     async def story(two):
