@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from e2e.hung_nodes import hung
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
@@ -45,12 +46,13 @@ def test_a_copy_is_refused_beside_its_original_and_loses_nothing_in_its_place(pa
 
     write(0, b"o")
     cluster.sheepctl("cluster", "recovery", "--peer-wait", "1s")
-    run("cp", "-a", cluster.node_directory(1), copy)
+    with hung(cluster):  # A checkpoint during the copy would tear it.
+        run("cp", "-a", cluster.node_directory(1), copy)
     write(0, b"n")
     write(1, b"n")
     daemon = [sys.executable, "-m", "storaged", copy, "--listen", "127.0.0.1:0", *cluster.options]
     clone = subprocess.run(daemon, capture_output=True, text=True, timeout=60, check=False)
-    assert clone.returncode == 2
+    assert clone.returncode == 2, clone.stderr
     assert "is already running at" in clone.stderr
 
     cluster.nodes[2].kill()
