@@ -83,16 +83,16 @@ async def test_snapshots_under_fio_cause_no_error_and_no_long_stall(
     baseline_s = worst_of(fio(path, runtime_s))
     cluster = mounted.cluster
     async with connect(cluster.etcd_address, cluster.cluster, "snapshots") as here:
-        load = fio(path, runtime_s)
         vdi = (await here.lookup("fio.raw")).id
-        await trio.sleep(1)
-        made = 0
-        while made < count and load.poll() is None:
-            await here.snapshot(vdi, f"f{made}")
-            made += 1
-            await trio.sleep((runtime_s - 3) / count / 2)
-        assert made >= (count if soak else 3), "fio was done before so many snapshots"
-        worst_s = await trio.to_thread.run_sync(worst_of, load)
+        made, worst_s = 0, 0.0
+        while made < count:  # On a busy machine, the snapshots outlast one run of fio.
+            with fio(path, runtime_s) as load:
+                await trio.sleep(1)
+                while made < count and load.poll() is None:
+                    await here.snapshot(vdi, f"f{made}")
+                    made += 1
+                    await trio.sleep((runtime_s - 3) / count / 2)
+                worst_s = max(worst_s, await trio.to_thread.run_sync(worst_of, load))
     print(f"longest request: {baseline_s:.3f} s alone, {worst_s:.3f} s with {made} snapshots")
     if soak:
         record_stall("I/O during snapshots", worst_s, baseline_s + STALL_ALLOWED_S)
