@@ -348,11 +348,11 @@ class Attachment:
     def _pass_assumed_time(self, record: VdiRecord) -> None:
         """Give our changes a later time than other hosts have shown while our lock was gone.
 
-        Those hosts assume a change. They show the current time, or the second after our stamp if
-        that is later. If our last change had the same whole second, a tool such as rsync would take
-        the disk for unchanged.
+        Those hosts assume a change, and show the current time. If our last change had the same
+        whole second, a tool such as rsync would take the disk for unchanged.
         """
-        self.assumed_time = max(time.time(), self.stamp) + 1.0
+        # They do so until they see our transaction, which may be in the next second.
+        self.assumed_time = time.time() + 1.0
         if self.stamp > record.touched_after:
             self.stamp = max(self.stamp, math.floor(self.assumed_time) + 1.0)
 

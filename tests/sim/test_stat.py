@@ -3,6 +3,7 @@
 import dataclasses
 import time
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from e2e.soak import gate_cases, in_soak, slow
 from sheepfs.admin.disks.steps import all_vdis
 from sheepfs.cluster.activity_reporter import REPORT_EVERY_S
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.metadata.store import StoreFullError
 from sheepfs.runtime.callbacks import completion
 from sim.kernel import SimMount
 from sim.stat_checks import OPERATIONS, Inspector
@@ -259,17 +261,19 @@ def test_a_write_after_a_slow_return_of_the_lock_gets_a_later_second(has_written
 
 
 @in_soak
-def test_a_holder_whose_time_is_ahead_passes_the_time_that_others_have_assumed():
+def test_a_detach_that_etcd_keeps_refusing_does_not_push_the_time_ahead():
+    async def refuse(*_, **__):
+        await trio.sleep(0.001)
+        raise StoreFullError("full")
+
     async def story(two):
-        set_clock(two, "mount", 3600)
-        await two.write(b"b")
-        set_clock(two, "mount", 0)
-        await trio.sleep(SOON_S)
         two.lose_etcd()
-        assumed = await second(two, after_s=LEASE_OVER_S)
-        await two.write(b"c")
-        two.heal()
-        assert await second(two, after_s=COUNTED_S) > assumed
+        await trio.sleep(LEASE_OVER_S)
+        with patch.multiple(two.world.clients["mount"], commit=refuse, grant=refuse):
+            two.heal()
+            await two.volume.detach()
+            await trio.sleep(60)
+        assert await second(two) <= time.time()
 
     tell_two(story)
 
