@@ -45,6 +45,17 @@ def keep_in_memory(directory):
             _run("mount", "-o", "loop,discard", image.name, directory)
 
 
+def share_unmounts(directory):
+    """Let unmounts reach other mount namespaces, as they do on a host with systemd.
+
+    Otherwise a container that one test boots keeps the mounts of all other tests alive.
+    """
+    if os.geteuid() == 0:
+        if not directory.is_mount():
+            _run("mount", "--bind", directory, directory)
+        _run("mount", "--make-shared", directory)
+
+
 def reap():
     """Return pid -> exit code of the children that have ended."""
     codes = {}
@@ -147,6 +158,7 @@ def main(arguments):
             keep_in_memory(files)
         scratch = files if files.is_mount() else on_disk
         scratch.chmod(0o755)
+        share_unmounts(files)
         argv = [sys.executable, "-m", "pytest", f"--basetemp={files}/pytest", *arguments]
         environment = {**os.environ, "SHEEPFS_TEST_SCRATCH": str(scratch)}
         # It served to find this module, and would hide what an installed wheel lacks.
