@@ -8,6 +8,8 @@ import pytest
 
 from e2e.guest import DONE, Guest, build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted
+from fakes.waiting import DEADLINE_S
+from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
 
@@ -38,8 +40,10 @@ def test_what_a_guest_wrote_outlives_the_cluster_and_what_it_trims_is_given_back
     console = guest.run(disk, f"verify files={files} trim")
     assert DONE in console, console[-3000:]
     assert console.count(": OK") == files
+    trimmed = 3 * (files - 1) * 10 * MIB
+    most_left = full - 0.95 * trimmed
+    wait_for(lambda: used(mounted) - before <= most_left, DEADLINE_S, "the space to be freed")
     left = used(mounted) - before
     print(f"used by all replicas: {full}, {left} after fstrim")
-    assert full - left >= 0.95 * 3 * (files - 1) * 10 * MIB
     assert disk.stat().st_blocks * 512 <= left / 3 * 1.05
     mounted.assert_replicas_agree("vm1")
