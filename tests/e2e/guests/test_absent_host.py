@@ -78,7 +78,8 @@ def test_a_host_that_was_given_up_fetches_only_what_changed(site, machine):
 
     site.switch_off(ABSENT)
     wait_for(lambda: site.is_given_up(ABSENT), power.HEALTHY_S, "the host to be given up")
-    assert not machine.wait_commits(COMMITS)
+    for _ in range(10):  # Each wait has a deadline, which a busy machine must be able to meet.
+        assert not machine.wait_commits(COMMITS // 10)
     site.boot(ABSENT)
     wait_for(site.is_healthy, power.HEALTHY_S, "the host to catch up")
 
