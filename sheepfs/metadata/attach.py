@@ -289,7 +289,8 @@ class Attachment:
                 if record is not None:
                     self.record = record
                     if was_gone:
-                        # Not earlier: hosts that see no lock would pass the new time, too.
+                        # This must follow the commit. While other hosts see no lock, they show
+                        # an even later time than the one that we report.
                         self._pass_assumed_time(record)
                     log.info("disk %d: lock reacquired after the lease expired", self.vdi)
                 return
