@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import count
+from typing import NamedTuple
 
 from fakes.changing_maps import map_in
 from fakes.drive import Drive, SegmentView
@@ -31,6 +32,14 @@ from storaged.wiring import Services
 
 Daemons = Mapping[SimNode, Services]
 """Those that run."""
+
+
+class Shortfall(NamedTuple):
+    """An object that lacks copies. `version` is that of its newest copy, or 0 if it has none."""
+
+    text: str
+    version: int
+    is_at_rest: bool
 
 
 def listed(etcd: SimEtcdServer, keys: Keys) -> dict[str, VdiRecord | SnapshotRecord]:
@@ -59,7 +68,7 @@ class CopyCount:
         self._named: dict[tuple[int, int], list[int]] = {}
         """A map object and its version -> the data objects that it names."""
 
-    def shortfalls(self, daemons: Daemons, *, is_in_recovery: bool = False) -> Iterator[str]:
+    def shortfalls(self, daemons: Daemons, *, is_in_recovery: bool = False) -> Iterator[Shortfall]:
         """Describe each object that has fewer copies than its disk or snapshot lists.
 
         Args:
@@ -85,7 +94,8 @@ class CopyCount:
                 if not found and (is_in_recovery or self._is_given_up(oid, record)):
                     continue
                 if len(found) < record.copies:
-                    yield f"{describe_oid(oid)} of {name} has fewer than {record.copies} copies"
+                    text = f"{describe_oid(oid)} of {name} has fewer than {record.copies} copies"
+                    yield Shortfall(text, max(found.values(), default=0), is_at_rest)
 
     def _is_given_up(self, oid: int, record: VdiRecord | SnapshotRecord) -> bool:
         """Return whether an operator has accepted an object's loss, and health reminds of that."""

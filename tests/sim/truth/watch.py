@@ -69,7 +69,8 @@ class HealthWatch:
         self._next_look = LOOK_EVERY_S
         self._services: dict[SimHost, Services] = {}
         self._copies: dict[SimEtcdServer, CopyCount] = {}
-        self._short_since: dict[SimEtcdServer, dict[str, float]] = {}
+        self._short_since: dict[SimEtcdServer, dict[str, tuple[float, int]]] = {}
+        """A shortfall's text -> when it was first seen, and its version at the last look."""
         self._serves_since: dict[SimEtcdServer, float] = {}
         self._contacts: dict[SimMount, tuple[bool, float]] = {}
         """Whether a mount's process uses etcd, and since when that is so."""
@@ -154,9 +155,14 @@ class HealthWatch:
         now, before = self._world.network.now, self._short_since.get(etcd, {})
         copies = self._copies.setdefault(etcd, CopyCount(etcd, self._world.keys))
         found = copies.shortfalls(daemons, is_in_recovery=self._world.is_in_recovery)
-        since = {each: before.get(each, now) for each in found}
-        self._short_since[etcd] = since
-        return [each for each, began in since.items() if now >= began + allowed_s]
+        since = self._short_since[etcd] = {}
+        for text, version, is_at_rest in found:
+            began, earlier_version = before.get(text, (now, 0))
+            # A restore from quarantine reaches the members one by one. That is a new shortfall,
+            # also if the object lacked a copy of its older version at the last look.
+            is_new = is_at_rest and version > earlier_version
+            since[text] = (now if is_new else began), version
+        return [text for text, (began, _) in since.items() if now >= began + allowed_s]
 
     def _waits(self, etcd: SimEtcdServer) -> Iterator[_Wait]:
         """Yield the waits of at least `WAIT_S`, counted from the last loss or return of etcd."""
