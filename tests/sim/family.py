@@ -159,7 +159,9 @@ class Family(Operations):
     async def _kill_nodes(self) -> None:
         while True:
             await trio.sleep(self._rng.uniform(2, 8))
-            if not self.world.is_whole():
+            # Without etcd the map still shows a restarted node as active, though it cannot serve.
+            # Further kills could then take all members of a group, and its unflushed writes.
+            if not (self.world.is_whole() and all(n.host.listeners for n in self.world.nodes)):
                 continue
             node = self._rng.choice(self.world.nodes)
             self.say(f"kill {node.name}")
