@@ -24,6 +24,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
 from sheepfs.core.heartbeat import witnesses
 from sheepfs.core.keys import Keys
@@ -223,12 +224,17 @@ def _place(owner: str) -> list[str]:
 
 def asking(router: Router) -> Ask:
     """Return a function that queries a mount's witnesses through a router."""
+    connected_by = trio.current_time() + ASK_TIMEOUT_S
 
     async def ask(question: dict[str, Any]) -> list[Answer]:
         answers: list[Answer] = []
         known = map(router.map.nodes.__getitem__, witnesses(router.map, question.get("client", "")))
-        nodes = [node.id for node in across_hosts(known)]
-        for link in list(filter(None, map(router.link, nodes))):
+        nodes = across_hosts(known)
+        # A program starts its work once one node has answered, and that one may know the least.
+        with trio.move_on_at(connected_by):
+            while not all(router.link(n.id) for n in nodes if n.state is not NodeState.DOWN):
+                await router.wait_link()
+        for link in list(filter(None, (router.link(node.id) for node in nodes))):
             try:
                 answer = await link.call_json(Op.STATUS, question, timeout_s=ASK_TIMEOUT_S)
             except SheepError as error:

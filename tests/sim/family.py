@@ -203,6 +203,8 @@ class Family(Operations):
         for name in sorted(names):
             found[name] = content = await self._content(name)
             legal = [state[name] for state in states if name in state]
+            if self._in_parts and self._durable is not None and name not in self._durable:
+                legal.append(b"")  # The copy made this file, and has not flushed any of it.
             assert content in legal or (self._in_parts and is_mixture(content, legal)), (
                 f"{name} is neither as it was nor as it was to be"
             )

@@ -9,14 +9,17 @@ import pytest
 import trio
 
 from e2e.soak import gate_cases, in_soak, slow
+from sheepfs.cluster.connecting import join
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.metadata import claims
 from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
 from sheepfs.volume.volume import Volume
+from sim.machine import HOST
 from sim.planted import planted
 from sim.stories import MIB
 from sim.two_hosts import BACK_S, LEASE_OVER_S, Two, tell_two
+from sim.world import CLUSTER
 
 TOLD = "take_whatever_has_no_lock"
 """A planted bug that a story here finds."""
@@ -212,5 +215,33 @@ def test_a_holder_that_nobody_has_heard_for_long_is_given_up(
             await delete_vdi(two.other.catalog, "v1.raw")
         await trio.sleep(20)
         await delete_vdi(two.other.catalog, "v1.raw")
+
+    tell_two(story)
+
+
+@in_soak
+def test_a_command_that_has_just_started_asks_more_than_its_first_node(monkeypatch) -> None:
+    monkeypatch.setattr(claims, "GIVEN_UP_S", 20.0)
+
+    async def story(two: Two) -> None:
+        network = two.world.network
+        two.lose_etcd()
+        network.cut("mount", "n1")
+        await trio.sleep(30)
+        host = network.host("command")
+        connect = host.connect
+
+        async def connect_to_n1_first(address: str):
+            await trio.sleep(0 if address.startswith("n1:") else 0.3)
+            return await connect(address)
+
+        monkeypatch.setattr(host, "connect", connect_to_n1_first)
+        HOST.set(host)
+        async with join(two.world.etcd_client(host), CLUSTER, "command", network=host) as command:
+            assert len(command.router.links) == 1
+            with pytest.raises(HeldElsewhereError, match="is in use by mount"):
+                await delete_vdi(command.catalog, "v1.raw")
+        HOST.set(network.host("mount"))
+        await two.goes_on()
 
     tell_two(story)
