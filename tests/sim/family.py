@@ -9,6 +9,7 @@ killed half-way. At last all is deleted, and nothing may be left of it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import trio
 
@@ -235,12 +236,16 @@ class Family(Operations):
     async def _delete_all(self) -> None:
         """Nothing may be left of it in etcd, soon."""
         await self._all_free()
+        catalog = self.cluster.catalog
         for name in sorted(self.state, reverse=True):
             if "@" in name:
                 await self.cluster.delete(name)
             else:
-                await self._delete(name)
-        await self.cluster.catalog.trash.purge_all()
+                await self._take(await self._id(name), partial(delete_vdi, catalog, name))
+        # These were deleted while their holder might have lived. A mount that stays buries them.
+        for _, record in await catalog.vdis.deleted():
+            await self._take(record.id, partial(catalog.vdis.bury, record.id))
+        await catalog.trash.purge_all()
         keys = self.world.keys
         kinds = (keys.layers, keys.building, keys.reclaim, keys.vdi_names, keys.snapshots)
         with trio.move_on_after(DEADLINE_S):
@@ -249,17 +254,17 @@ class Family(Operations):
             return
         raise AssertionError(f"all is deleted, and there are still {left}")
 
-    async def _delete(self, name: str) -> None:
+    async def _take(self, vdi: int, action: Callable[[], Awaitable[object]]) -> None:
         """Where no node remembers a holder's death, the operator must say that it is dead."""
         try:
-            await delete_vdi(self.cluster.catalog, name)
+            await action()
         except HeldElsewhereError:
-            vdi, catalog = (await self.cluster.lookup(name)).id, self.cluster.catalog
+            catalog = self.cluster.catalog
             holder = await catalog.records.get(catalog.keys.holder(vdi), HolderRecord)
             if holder is None or self._witnesses.get(holder.client) != set():
                 raise
             await self.cluster.attachments.take_from_holder(vdi)
-            await delete_vdi(self.cluster.catalog, name)
+            await action()
 
 
 def is_mixture(content: bytes, states: Sequence[bytes]) -> bool:
