@@ -310,5 +310,7 @@ class Volume:
                     f"volume {self.number} sector {sector} (block {sector // 8}, object"
                     f" {sector // 8192}) reads {value}; legal are {sorted(legal)}; {register}"
                 )
-            if register is not None:
+            # A read from before a flush may show what was there before the flushed writes.
+            is_current = all(flush < issued for flush, _ in self._past.get(sector, ()))
+            if register is not None and is_current:
                 register.seen(value)

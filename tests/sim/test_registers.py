@@ -152,6 +152,18 @@ def test_a_snapshot_has_what_was_there_at_one_moment_while_it_was_made() -> None
     snapshot.check(4, bytes(SECTOR), 12)
 
 
+def test_only_a_read_after_the_flush_tells_which_concurrent_write_won() -> None:
+    volume = Volume(1, 8)
+    with volume.reading():
+        punch, write = volume.begin(3, 1, ZEROS, 2), volume.begin(3, 1, 7, 3)
+        write.completed, punch.completed = 4, 5
+        volume.flushed(6)
+        volume.check(3, stamp(1, 3, ZEROS), 1)
+    volume.check(3, stamp(1, 3, 7), 7)
+    with pytest.raises(AssertionError, match="reads 0"):
+        volume.check(3, stamp(1, 3, ZEROS), 8)
+
+
 def test_a_sector_of_elsewhere_or_a_torn_one_is_none() -> None:
     assert value_of(1, 3, stamp(1, 3, 7)) == 7
     for data in (stamp(1, 4, 7), stamp(2, 3, 7), stamp(1, 3, 7)[:256] + stamp(1, 3, 8)[256:]):
