@@ -8,7 +8,7 @@ Always holds:
   operator with --force. A reader, a snapshot, a deletion or a resync never does (I6).
 - A host that is cut off looks like one without power. A holder counts as dead when a storage node
   saw it exit (the kernel closes the connections of a killed process), or when no node has heard
-  from it for `GIVEN_UP_S`.
+  from it for `GIVEN_UP_S`. A node that is up and does not answer may have.
 - A mount outlives its process, and so do its programs and their acknowledged writes. So the exit
   of a process that held the VDI for programs frees it only for a new mount at the same place.
 - A VDI that programs have open for writing, or locked against writers, is not rolled back or
@@ -19,12 +19,12 @@ Source: docs/internals/etcd.md.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 import trio
 
-from sheepfs.core.clustermap import NodeState
+from sheepfs.core.clustermap import Node, NodeState
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
 from sheepfs.core.heartbeat import witnesses
 from sheepfs.core.keys import Keys
@@ -48,7 +48,9 @@ ASKED = 5
 ASK_TIMEOUT_S = 1.0
 
 Answer = Mapping[str, Any]
-"""A node's report on a client: `heard`, `ended`, `silent_s` (storaged.net.presence)."""
+"""A node's report on a client: `heard`, `ended`, `silent_s` (storaged.net.presence).
+
+`mark_if_partial` adds `is_partial`."""
 Ask = Callable[[dict[str, Any]], Awaitable[list[Answer]]]
 
 
@@ -214,7 +216,17 @@ def _has_exited(answers: list[Answer]) -> bool:
 
 
 def _is_given_up(answers: list[Answer]) -> bool:
-    return bool(answers) and all(answer.get("silent_s", 0.0) > GIVEN_UP_S for answer in answers)
+    if not answers or any(answer.get("is_partial") for answer in answers):
+        return False
+    return all(answer.get("silent_s", 0.0) > GIVEN_UP_S for answer in answers)
+
+
+def mark_if_partial(answers: Mapping[int, Answer], asked: Iterable[Node]) -> list[Answer]:
+    """Return the nodes' answers, marked if one is missing: that node may still hear the mount."""
+    has_all = all(node.id in answers for node in asked if node.state is not NodeState.DOWN)
+    if has_all or len(answers) >= ASKED:
+        return list(answers.values())
+    return [{**answer, "is_partial": True} for answer in answers.values()]
 
 
 def _place(owner: str) -> list[str]:
@@ -227,7 +239,7 @@ def asking(router: Router) -> Ask:
     connected_by = trio.current_time() + ASK_TIMEOUT_S
 
     async def ask(question: dict[str, Any]) -> list[Answer]:
-        answers: list[Answer] = []
+        answers: dict[int, Answer] = {}
         known = map(router.map.nodes.__getitem__, witnesses(router.map, question.get("client", "")))
         nodes = across_hosts(known)
         # A program starts its work once one node has answered, and that one may know the least.
@@ -241,10 +253,10 @@ def asking(router: Router) -> Ask:
                 log.debug("node %d did not report on %s: %s", link.node, question, error)
                 continue
             if isinstance(answer, dict):
-                answers.append(answer)
+                answers[link.node] = answer
             if len(answers) == ASKED:
                 break
-        return answers
+        return mark_if_partial(answers, nodes)
 
     return ask
 

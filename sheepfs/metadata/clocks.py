@@ -57,6 +57,7 @@ async def compare_through(router: Router) -> str:
                 return told - time.time() if isinstance(told, int) else 0.0
         return None
 
+    await router.wait_links(ASK_TIMEOUT_S)  # A program that has just started may have only one.
     return disagreement(dict(await gather(offset_of, list(router.map.nodes))))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import pytest
@@ -219,29 +219,47 @@ def test_a_holder_that_nobody_has_heard_for_long_is_given_up(
     tell_two(story)
 
 
+@asynccontextmanager
+async def just_started(two: Two, delay_s: float):
+    """Yield a command that has reached n1, and needs `delay_s` longer for the other nodes."""
+    host = two.world.network.host("command")
+    connect = host.connect
+
+    async def connect_to_n1_first(address: str):
+        await trio.sleep(0 if address.startswith("n1:") else delay_s)
+        return await connect(address)
+
+    host.connect = connect_to_n1_first
+    HOST.set(host)
+    async with join(two.world.etcd_client(host), CLUSTER, "command", network=host) as command:
+        assert len(command.router.links) == 1
+        yield command
+    HOST.set(two.world.network.host("mount"))
+
+
 @in_soak
-def test_a_command_that_has_just_started_asks_more_than_its_first_node(monkeypatch) -> None:
+@pytest.mark.parametrize(("delay_s", "refusal"), [(0.3, "is in use"), (1.5, "may be in use")])
+def test_one_node_alone_cannot_give_up_a_holder(monkeypatch, delay_s, refusal) -> None:
     monkeypatch.setattr(claims, "GIVEN_UP_S", 20.0)
 
     async def story(two: Two) -> None:
-        network = two.world.network
         two.lose_etcd()
-        network.cut("mount", "n1")
+        two.world.network.cut("mount", "n1")
         await trio.sleep(30)
-        host = network.host("command")
-        connect = host.connect
-
-        async def connect_to_n1_first(address: str):
-            await trio.sleep(0 if address.startswith("n1:") else 0.3)
-            return await connect(address)
-
-        monkeypatch.setattr(host, "connect", connect_to_n1_first)
-        HOST.set(host)
-        async with join(two.world.etcd_client(host), CLUSTER, "command", network=host) as command:
-            assert len(command.router.links) == 1
-            with pytest.raises(HeldElsewhereError, match="is in use by mount"):
+        async with just_started(two, delay_s) as command:
+            with pytest.raises(HeldElsewhereError, match=f"{refusal} by mount"):
                 await delete_vdi(command.catalog, "v1.raw")
-        HOST.set(network.host("mount"))
         await two.goes_on()
+
+    tell_two(story)
+
+
+@in_soak
+def test_a_command_compares_its_clock_with_more_than_its_first_node() -> None:
+    async def story(two: Two) -> None:
+        for name in "command", "n1":
+            two.world.network.host(name).clock_s = 86_400.0
+        async with just_started(two, 0.3) as command:
+            assert "ahead of" in await command.catalog.records.compare_clocks()
 
     tell_two(story)

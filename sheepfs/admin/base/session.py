@@ -22,6 +22,7 @@ from sheepfs.core.records import ClusterConfig, Record
 from sheepfs.core.wire import Op
 from sheepfs.metadata import clocks
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.claims import mark_if_partial
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.restored import (
     nobody_vouches,
@@ -201,8 +202,9 @@ class Session:
         """Ask a mount's witnesses about it (sheepfs.metadata.claims)."""
         known = await self.cluster_map()
         nodes = [known.nodes[n] for n in heartbeat.witnesses(known, question.get("client", ""))]
-        answers = (await self.ask(nodes, Op.STATUS, question)).values()
-        return [answer for answer in answers if not isinstance(answer, str)]
+        replies = await self.ask(nodes, Op.STATUS, question)
+        answers = {node: reply for node, reply in replies.items() if not isinstance(reply, str)}
+        return mark_if_partial(answers, nodes)
 
     async def ask(
         self, nodes: Iterable[Node], op: Op, question: dict[str, Any] | None = None
