@@ -143,13 +143,22 @@ class Months:
         had = ((day, vms[vm]) for day, vms in self.wanted.items())
         return [day for day, disks in had if disks and disks <= self.arrived[day].keys()]
 
-    def has_ended(self, vm, disks):
-        """Return whether one of the disks has expired, as have all that the VM had last."""
+    def disks_since(self, vm, since):
+        """Return a VM's disks from a day on. A VMID that keeps none of them is a new guest."""
+        found = set(self.wanted[since][vm])
+        for day, vms in self.wanted.items():
+            if day > since and found & vms[vm]:
+                found |= vms[vm]
+        return found
+
+    def has_ended(self, vm, day):
+        """Return whether a disk of that day has expired, as have all that the VM had last."""
         days = max(pruning.DELETED_S, self.keep.reach_s(DAY)) / DAY
-        expired = {vdi for vdi, day in self.deleted_on.items() if self.day - day >= days}
-        last = {vdi: day for day in sorted(self.arrived) for vdi in self.arrived[day]}
-        own = {vdi for vdi, day in last.items() if vdi in self.wanted[day][vm]}
-        return disks & expired and own <= expired
+        expired = {vdi for vdi, on in self.deleted_on.items() if self.day - on >= days}
+        last = {vdi: on for on in sorted(self.arrived) for vdi in self.arrived[on]}
+        own = {vdi for vdi, on in last.items() if vdi in self.wanted[on][vm]}
+        own &= self.disks_since(vm, day)
+        return self.wanted[day][vm] & expired and own <= expired
 
     async def check(self):
         repository = self.target.open()
@@ -161,7 +170,7 @@ class Months:
             days = self.complete(vm)[-max(self.keep.last, 1) :]
             for day in days:
                 disks = self.wanted[day][vm]
-                if self.has_ended(vm, disks):
+                if self.has_ended(vm, day):
                     self.ended.add((vm, day))
                 if (vm, day) in self.ended:
                     continue

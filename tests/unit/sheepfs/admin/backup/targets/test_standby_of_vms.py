@@ -57,7 +57,11 @@ async def test_a_promoted_vm_is_whole(seed, monkeypatch):
             monkeypatch.setattr(host_requests, "survey_hosts", no_hosts)
             target.requests_left = -1
             done = await manage.promote(standby.client, "dr")
-            assert not done.behind | done.errors
+            assert not done.errors
+            # Only the next run's catalogue reports the state disk of a destroyed VM deleted.
+            destroyed = before.keys() - shop.vms.keys()
+            for warning in done.behind.values():
+                assert any(f"that VM {vm} shares" in warning for vm in destroyed)
             here, there = await disks_of(standby), await disks_of(site)
             followed = {
                 vm: [files for files in devices if any(name.endswith(".raw") for name in files)]
@@ -66,8 +70,7 @@ async def test_a_promoted_vm_is_whole(seed, monkeypatch):
             for name in {name for own in followed.values() for files in own for name in files}:
                 assert here[name] == there[name]
                 assert name in done.disks
-            # Only the next run's catalogue reports the state disk of a destroyed VM deleted.
-            late = {name for vm in before.keys() - shop.vms.keys() for name in before[vm]}
+            late = {name for vm in destroyed for name in before[vm]}
             assert all(name.startswith(".vms") for name in here.keys() - there.keys() - late)
             taken = [each.vdi_name for each in await snapshots.list_all(standby.client)]
             assert len(taken) == len(set(taken))

@@ -12,6 +12,7 @@ from sheepfs.admin.backup.targets.pruning import prune
 from sheepfs.admin.backup.targets.retention import Keep
 from sheepfs.admin.base.client import Client
 from sheepfs.cluster.connecting import join
+from sheepfs.metadata import vdi_records
 from sheepfs.metadata.vm_sets import VmSet
 from sim import meters
 from sim.ageing import LIMITS
@@ -88,6 +89,7 @@ def world_for_long_run(monkeypatch):
     world.knobs = LIMITS | {(fence_compaction, "SLACK"): 8, (fence_compaction, "LOOK_EVERY_S"): 2}
     world.knobs[ledger, "ROUTINE_S"] = 30
     world.knobs[disk_queues, "_LEAST_KEPT"] = 8
+    world.knobs[vdi_records, "_REMEMBERED"] = 8
     world.sizes = world.sizes._replace(cache=32)
     monkeypatch.setattr(SimEtcd, "_call", without_latency)
     # Each commit still ends the leases that are due, so the watches need not search for them.
