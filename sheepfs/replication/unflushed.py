@@ -450,11 +450,15 @@ class Unflushed:
 
     @property
     def oldest(self) -> int | None:
-        """The number of the flush in flight, if there is one."""
-        return self._begun if self._flushing else None
+        """The number of the flush in flight; else -1 while flushes wait for a loss's repair."""
+        if self._flushing:
+            return self._begun
+        return -1 if self.is_losing else None
 
     def why_stalled(self) -> str:
-        """Return why the flush in flight is stalled."""
+        """Return why that flush or repair is stalled."""
+        if not self._flushing:
+            return "unflushed writes were lost, and the nodes have not yet said what is left"
         router = self._router
         if waiting := claimed(router.map, self._flushing):
             return f"a flush waits: {why_silent(router, waiting[0])}"

@@ -7,13 +7,15 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 import pytest
+import trio
 
+from e2e.soak import in_soak
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
 from sheepfs.runtime.callbacks import read_bytes
 from sheepfs.volume.volume import Volume
 from sim.power_cuts import SIZE, cut_power, is_flushed
-from sim.stories import MIB, assert_found, change, tell, write
+from sim.stories import MIB, assert_found, change, cut_off, tell, write
 from sim.world import World
 
 
@@ -38,6 +40,28 @@ def test_a_flush_fails_after_a_power_cut_of_all_nodes() -> None:
         async with written(cluster) as volume:
             await cut_power(world)
             assert not await is_flushed(volume)
+
+    tell(story)
+
+
+@in_soak
+def test_a_disk_is_stalled_while_the_repair_after_a_loss_waits() -> None:
+    async def story(world: World, cluster: Cluster) -> None:
+        async def watched(seconds: int) -> str:
+            for _ in range(seconds):
+                await trio.sleep(1)
+                reason = volume.stalled
+            return reason
+
+        async with written(cluster) as volume:
+            await write(volume, 8 * MIB, b"c" * SIZE)
+            cut_off(world, "mount", *(node.name for node in world.nodes))
+            await cut_power(world)
+            reason = await watched(30)
+            world.network.repair()
+            assert "unflushed writes were lost" in reason
+            assert not await is_flushed(volume)
+            assert not await watched(3)
 
     tell(story)
 
