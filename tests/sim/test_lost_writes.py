@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
-from e2e.soak import in_soak
+from e2e.soak import in_soak, slow
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
 from sheepfs.runtime.callbacks import read_bytes
@@ -77,6 +77,7 @@ def test_a_flush_fails_when_no_disk_can_sync() -> None:
     tell(story)
 
 
+@slow
 def test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_read() -> None:
     async def story(world: World, cluster: Cluster) -> None:
         async with written(cluster) as volume:
@@ -89,6 +90,7 @@ def test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_re
     tell(story)
 
 
+@slow
 def test_an_object_that_was_discarded_and_written_again_survives_a_power_cut() -> None:
     """The stored map still names it, so its absence would pass for a loss."""
 
