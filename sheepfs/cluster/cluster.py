@@ -62,7 +62,7 @@ from sheepfs.core.pools import DEVICE_CLASSES, changed_pool, class_of_pool, copi
 from sheepfs.core.records import LeaderRecord, Purpose, RequestRecord, SnapshotRecord
 from sheepfs.metadata.catalog import Catalog, with_texts
 from sheepfs.metadata.claims import asking, held_by
-from sheepfs.metadata.clocks import compare_through
+from sheepfs.metadata.clocks import comparing
 from sheepfs.metadata.entry_records import ROOT
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 from sheepfs.net.router import Router
@@ -106,7 +106,7 @@ class Cluster:
         self.sharing = HostSharing(catalog, self.volumes, owner, nursery)
         catalog.claims.client, catalog.claims.owner = router.client, owner
         catalog.claims.ask = asking(router)
-        catalog.records.compare_clocks = lambda: compare_through(router)
+        catalog.records.compare_clocks = comparing(router)
         catalog.claims.is_used_here = self.volumes.holds
         self._remote = RemoteActivity(catalog, asking(router), nursery)
         self._attributes = FileAttributes(catalog, router, self.volumes, self._remote)

@@ -44,7 +44,7 @@ RETURNS_WITHIN_S = CONNECT_TIMEOUT_S + RECONNECT_MAX_S
 """A holder that gave up a connection while cut off could not say that it goes on. It seems to have
 ended as the network returns, until it reconnects. A dead holder's lock lasts longer anyway."""
 ASKED = 5
-"""How many of its witnesses to ask about a mount: it is connected to all of them."""
+"""How many of its witnesses to ask about a mount. If none of them hears it, all are asked."""
 ASK_TIMEOUT_S = 1.0
 
 Answer = Mapping[str, Any]
@@ -223,8 +223,7 @@ def _is_given_up(answers: list[Answer]) -> bool:
 
 def mark_if_partial(answers: Mapping[int, Answer], asked: Iterable[Node]) -> list[Answer]:
     """Return the nodes' answers, marked if one is missing: that node may still hear the mount."""
-    has_all = all(node.id in answers for node in asked if node.state is not NodeState.DOWN)
-    if has_all or len(answers) >= ASKED:
+    if all(node.id in answers for node in asked if node.state is not NodeState.DOWN):
         return list(answers.values())
     return [{**answer, "is_partial": True} for answer in answers.values()]
 
@@ -254,7 +253,7 @@ def asking(router: Router) -> Ask:
                 continue
             if isinstance(answer, dict):
                 answers[link.node] = answer
-            if len(answers) == ASKED:
+            if len(answers) >= ASKED and any(each.get("heard") for each in answers.values()):
                 break
         return mark_if_partial(answers, nodes)
 

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import trio
+
 from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import Op
 from sheepfs.runtime.tasks import gather
@@ -47,6 +49,17 @@ def disagreement(offsets_s: Mapping[int, float | None]) -> str:
     return ""
 
 
+def comparing(router: Router) -> CompareClocks:
+    """Return `compare_through` for a program that has just started, and may have only one link."""
+    connected_by = trio.current_time() + ASK_TIMEOUT_S
+
+    async def compare() -> str:
+        await router.wait_links(max(0.0, connected_by - trio.current_time()))
+        return await compare_through(router)
+
+    return compare
+
+
 async def compare_through(router: Router) -> str:
     """Return the `disagreement`, asking over the links that a mount has."""
 
@@ -57,7 +70,6 @@ async def compare_through(router: Router) -> str:
                 return told - time.time() if isinstance(told, int) else 0.0
         return None
 
-    await router.wait_links(ASK_TIMEOUT_S)  # A program that has just started may have only one.
     return disagreement(dict(await gather(offset_of, list(router.map.nodes))))
 
 

@@ -239,12 +239,16 @@ async def just_started(two: Two, delay_s: float):
 
 @in_soak
 @pytest.mark.parametrize(("delay_s", "refusal"), [(0.3, "is in use"), (1.5, "may be in use")])
-def test_one_node_alone_cannot_give_up_a_holder(monkeypatch, delay_s, refusal) -> None:
+@pytest.mark.parametrize("hearing", ["n2", "n3"])
+def test_some_nodes_cannot_give_up_a_holder(monkeypatch, hearing, delay_s, refusal) -> None:
     monkeypatch.setattr(claims, "GIVEN_UP_S", 20.0)
+    monkeypatch.setattr(claims, "ASKED", 1)
 
     async def story(two: Two) -> None:
         two.lose_etcd()
-        two.world.network.cut("mount", "n1")
+        for node in two.world.nodes:
+            if node.name != hearing:
+                two.world.network.cut("mount", node.name)
         await trio.sleep(30)
         async with just_started(two, delay_s) as command:
             with pytest.raises(HeldElsewhereError, match=f"{refusal} by mount"):
