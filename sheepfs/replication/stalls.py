@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import Protocol
 
@@ -34,6 +36,16 @@ class Waits(Protocol):
     def why_stalled(self) -> str:
         """Return why the oldest operation is stalled."""
         ...
+
+
+class _SingleWait:
+    """One operation that is pending for as long as it is watched; implements `Waits`."""
+
+    def __init__(self, why: str) -> None:
+        self.oldest = self._why = why
+
+    def why_stalled(self) -> str:
+        return self._why
 
 
 class StallWatch:
@@ -72,6 +84,15 @@ class StallWatch:
             log.warning("disk %d goes on", self._vdi, extra=fields(event="goes-on", vdi=self._vdi))
             self.reason = ""
         return self.reason
+
+    @contextmanager
+    def waiting(self, why: str) -> Iterator[None]:
+        """Count the block as a pending operation, so that it is a stall if it takes long."""
+        self.kinds.append(wait := _SingleWait(why))
+        try:
+            yield
+        finally:
+            self.kinds.remove(wait)
 
     def take_over(self, reason: str) -> None:
         """Continue a stall that was noticed elsewhere, if operations wait at the next look."""

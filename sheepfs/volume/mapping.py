@@ -136,15 +136,13 @@ async def _surely(held: Attached, commit: CommitMap) -> VdiRecord:
 
     With the wrong map it would write data that no stored map names, and report it as durable.
     """
-    held.live.waits = "it waits for etcd to record a new map"
+    waiting = held.replicator.stalls.waiting("it waits for etcd to record a new map")
     try:
-        with trio.CancelScope(shield=True):
+        with waiting, trio.CancelScope(shield=True):
             record = await commit()
     except OutcomeUnknownError as error:
         held.replicator.fence(f"cannot determine its current map ({error})")
         raise
-    finally:
-        held.live.waits = ""
     return record
 
 

@@ -54,7 +54,7 @@ def test_the_examples_of_the_manual_run(
     outputs = []
     for example in EXAMPLES:
         done = python(example, tmp_path)
-        assert (done.returncode, done.stderr) == (0, ""), example
+        assert (done.returncode, done.stderr) == (0, ""), f"{done.stderr[-400:]!r}\n{example}"
         outputs.append(done.stdout)
     assert outputs[0].startswith(f"['vm1.raw', 'vm2.raw'] {20 << 30} Health(verdict=")
     for name in ("vm2.raw", "copy.raw", "vm3@first.raw"):

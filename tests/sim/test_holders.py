@@ -14,6 +14,7 @@ from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.metadata import claims
 from sheepfs.runtime.callbacks import OperationError, completion, read_bytes
+from sheepfs.volume import mapping
 from sheepfs.volume.volume import Volume
 from sim.machine import HOST
 from sim.planted import planted
@@ -87,6 +88,31 @@ def test_a_vm_starts_elsewhere_while_a_snapshot_waits_for_equal_replicas(asked: 
             await volume.close()
 
     tell_two(story)
+
+
+@in_soak
+@pytest.mark.parametrize("commit_s", [2, 8])
+def test_only_a_long_wait_for_a_new_map_is_a_stall(monkeypatch, commit_s) -> None:
+    surely, reasons = mapping._surely, set()
+
+    async def story(two: Two) -> None:
+        async def slowly(held, commit):
+            async def late():
+                for _ in range(commit_s):
+                    await trio.sleep(1)
+                    reasons.add(two.volume.stalled)
+                return await commit()
+
+            return await surely(held, late)
+
+        await two.one.snapshot(two.vdi, "daily")
+        snapshot = await two.one.catalog.snapshots.get("v1.raw", "daily")
+        monkeypatch.setattr(mapping, "_surely", slowly)
+        await two.one.rollback(two.vdi, snapshot.record)
+        assert not two.volume.stalled
+
+    tell_two(story)
+    assert reasons == ({"", "it waits for etcd to record a new map"} if commit_s > 5 else {""})
 
 
 def test_a_disk_cannot_be_deleted_while_its_vm_has_no_etcd() -> None:
