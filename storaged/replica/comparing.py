@@ -171,7 +171,17 @@ class Comparing:
             # No hold, so clients' changes continue: a throttled peer pulls those afterwards.
             self._requests.answer(client, header, self._export_in_turn, bytes(payload))
         else:
-            self._requests.answer(client, header, self._export, bytes(payload), hold=True)
+            export = self._export_what_is_left if header.flags & FLAG_SALVAGE else self._export
+            self._requests.answer(client, header, export, bytes(payload), hold=True)
+
+    async def _export_what_is_left(self, client: Client, header: Header, hashes: bytes) -> None:
+        """Try to repair a last copy before a peer takes its damage over.
+
+        Once that peer is in sync, a former member sets aside what may be the only good copy.
+        """
+        if self._gate.group_of(header.oid).sync == (self._gate.node,):
+            await self._trust.resyncer.try_once(header.oid)
+        await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:
         async with self._pacer.piece(Work.SERVE, self._pacer.piece_bytes(Work.SERVE)):

@@ -2,7 +2,7 @@
 
 Always holds:
 - A bad block of the last copy is given up only after asking every node that may have a good one:
-  all members of the group, and those that are expected back.
+  all members of the group, those that are expected back, and then all other nodes that are up.
 - Its table counts unless more copies of the same version and lineage agree on another one.
 - A block that is back as it was flushed stays so, whatever further nodes have.
 """
@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Container
 from contextlib import suppress
 from functools import partial
 
 import trio
 
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import CorruptError, RecoveringError, RetryableError, SheepError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.majority import majority
@@ -130,6 +132,7 @@ class LastCopy:
             missing = [node for node in (*group.members, *group.away) if node not in asked]
             if not missing or doubts.blocks - doubts.zeros <= builder.changed:
                 self._waiting.pop(oid, None)
+                await self._ask_others(oid, doubts, builder, asked)
                 return
             if trio.current_time() > give_up:
                 self._waiting[oid] = (trio.current_time(), missing)
@@ -140,6 +143,20 @@ class LastCopy:
                 )
             with trio.move_on_after(RETRY_DELAY_S):
                 await self._local.map_changed.wait()
+
+    async def _ask_others(
+        self, oid: int, doubts: Doubts, builder: PatchBuilder, asked: Container[int]
+    ) -> None:
+        """Ask the rest of the cluster: a node that has left the group keeps its copy for now.
+
+        The map does not name such a node, for example one that the group has left for being full.
+        """
+        for node in list(self._local.gate.map.nodes.values()):
+            if doubts.blocks - doubts.zeros <= builder.changed:
+                return
+            if node.id not in asked and node.state is not NodeState.DOWN:
+                await self._ask(node.id, oid, doubts, builder)
+                doubts = doubts.without_restored(builder.digests, builder.changed)
 
     async def _ask(self, node: int, oid: int, doubts: Doubts, builder: PatchBuilder) -> bool:
         """Add what a node can vouch for; return whether it has answered."""

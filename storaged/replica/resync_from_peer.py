@@ -130,10 +130,12 @@ class Resyncer:
             await self._copy_from(damaged[0], oid, flags=FLAG_SALVAGE)
         except SheepError as error:
             return error
-        log.error(
-            "%s: no copy is whole; kept the good blocks of one", describe_oid(oid),
-            extra=fields(event="salvaged", object=describe_oid(oid), node=damaged[0]),
-        )  # fmt: skip
+        # The source may have found its bad blocks on a former member.
+        if (own := self._local.store.get(oid)) is None or own.damaged:
+            log.error(
+                "%s: no copy is whole; kept the good blocks of one", describe_oid(oid),
+                extra=fields(event="salvaged", object=describe_oid(oid), node=damaged[0]),
+            )  # fmt: skip
         return None
 
     async def _copy_from(self, node: int, oid: int, *, exact: bool = False, flags: int = 0) -> None:

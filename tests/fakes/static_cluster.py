@@ -187,6 +187,8 @@ class StaticCluster:
         self.nodes = {n: StaticNode(self, n, path / f"n{n}") for n in range(1, nodes + 1)}
         self.map = ClusterMap(0, self.uuid)
         self.auto_join = True
+        self.idle: set[int] = set()
+        """Nodes that the map shows as up although they are in no group."""
 
     @property
     def running(self) -> int:
@@ -245,7 +247,7 @@ class StaticCluster:
         self, epoch: int, pools: dict[int, tuple[PlacementGroup, ...]], vanished: bool = False
     ) -> None:
         members = {n for pgs in pools.values() for g in pgs for n in g.members}
-        members = set() if vanished else members
+        members = set() if vanished else members | self.idle
         nodes = {
             n.node: Node(
                 n.node,

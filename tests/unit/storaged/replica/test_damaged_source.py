@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import in_soak
 from fakes.bad_sectors import BadSectors
 from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, static_cluster
@@ -86,6 +87,25 @@ async def test_while_another_is_expected_back_nobody_takes_less(tmp_path: Path) 
         await wait_until(lambda: joined(cluster, 2) and joined(cluster, 3))
         await repair(cluster, 3)
         assert all(read(cluster, n, OID, 3) == b"a" * BLOCK for n in (2, 3))
+
+
+@in_soak
+@pytest.mark.parametrize("is_outdated", [False, True])
+async def test_a_node_that_has_left_the_group_supplies_a_bad_block(tmp_path, is_outdated) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        cluster.idle = {2}
+        cluster.publish([1])
+        await wait_until(lambda: router.map.epoch == cluster.map.epoch)
+        if is_outdated:
+            await change(cluster, router, OID, b"b" * BLOCK, V, V + 1)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await cluster.nodes[3].start()
+        cluster.publish([1], [3])
+        await wait_until(lambda: joined(cluster, 3))
+        for node in 1, 3:
+            assert read(cluster, node, OID, 3) == b"a" * BLOCK
+            assert read(cluster, node, OID, 0) == (b"b" if is_outdated else b"a") * BLOCK
 
 
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
