@@ -175,12 +175,11 @@ class Comparing:
             self._requests.answer(client, header, export, bytes(payload), hold=True)
 
     async def _export_what_is_left(self, client: Client, header: Header, hashes: bytes) -> None:
-        """Try to repair a last copy before a peer takes its damage over.
+        """Try to repair this copy before a peer takes its damage over.
 
         Once that peer is in sync, a former member sets aside what may be the only good copy.
         """
-        if self._gate.group_of(header.oid).sync == (self._gate.node,):
-            await self._trust.resyncer.try_once(header.oid)
+        await self._trust.resyncer.repair_from_any_node(header.oid)
         await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:

@@ -2,7 +2,8 @@
 
 Always holds:
 - A bad block of the last copy is given up only after asking every node that may have a good one:
-  all members of the group, those that are expected back, and then all other nodes that are up.
+  all members of the group, and those that are expected back. All other running nodes are then
+  asked briefly, and are believed only by a block's checksum.
 - Its table counts unless more copies of the same version and lineage agree on another one.
 - A block that is back as it was flushed stays so, whatever further nodes have.
 """
@@ -11,7 +12,6 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Container
 from contextlib import suppress
 from functools import partial
 
@@ -19,20 +19,23 @@ import trio
 
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import CorruptError, RecoveringError, RetryableError, SheepError
-from sheepfs.core.geometry import describe_oid
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
 from sheepfs.core.majority import majority
 from sheepfs.core.wire import Op
 from sheepfs.monitoring.logs import fields
+from sheepfs.runtime.tasks import gather
 from storaged.replica import comparison
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.store.doubts import Doubts
-from storaged.store.format import TABLE_SIZE
+from storaged.store.format import SUMS, TABLE_SIZE, block_sum
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
 
 ASKED_S = 10.0
 """An object that was not requested within this time no longer counts as waited for."""
+ASK_ALL_S = 1.0
+"""Far less than a peer waits for its PULL, so that a silent node cannot hold up a resync."""
 
 
 class LastCopy:
@@ -91,6 +94,40 @@ class LastCopy:
         )  # fmt: skip
         return patch
 
+    async def from_any_node(self, oid: int) -> Patch | None:
+        """Return a patch with the bad blocks of a held object that any running node can supply.
+
+        A node keeps its copy for a while after the group has left it, as when its drive is full,
+        and the map does not name that node. None if nothing was found. Raises SheepError.
+        """
+        local = self._local
+        doubts = await local.packs.read(comparison.doubts, oid, b"")
+        if doubts is None:
+            return None
+        bad, sums = doubts.blocks, SUMS[BLOCKS_PER_OBJECT].unpack(doubts.table)
+        found: dict[int, memoryview] = {}
+
+        async def ask(node: int) -> None:
+            reply = PatchBuilder(doubts.table)
+            await self._ask(node, oid, doubts, reply)
+            sent = reply.patch(doubts.version, doubts.lineage).content()
+            for n in bad.intersection(sent):
+                if (data := sent[n]) is not None and block_sum(data) == sums[n]:
+                    found[n] = data
+
+        up = [n.id for n in local.gate.map.nodes.values() if n.state is not NodeState.DOWN]
+        with trio.move_on_after(ASK_ALL_S):
+            await gather(ask, [node for node in up if node != local.gate.node])
+        if not found:
+            return None
+        changed, zeros = sorted(found.keys() | doubts.zeros), sorted(doubts.zeros)
+        still_bad = {n: sums[n] for n in sorted(bad.difference(changed))}
+        blocks = [found[n] for n in sorted(found)]
+        builder = PatchBuilder(doubts.table)
+        builder.add(Difference(0, 0, changed, zeros, still_bad, blocks).encode())
+        log.warning("%s: %d bad blocks are restored by checksum", describe_oid(oid), len(found))
+        return builder.patch(doubts.version, doubts.lineage)
+
     async def outvoted_by(self, oid: int) -> bytes:
         """Return the table that wins against that of a held object; empty if none does.
 
@@ -132,7 +169,6 @@ class LastCopy:
             missing = [node for node in (*group.members, *group.away) if node not in asked]
             if not missing or doubts.blocks - doubts.zeros <= builder.changed:
                 self._waiting.pop(oid, None)
-                await self._ask_others(oid, doubts, builder, asked)
                 return
             if trio.current_time() > give_up:
                 self._waiting[oid] = (trio.current_time(), missing)
@@ -143,20 +179,6 @@ class LastCopy:
                 )
             with trio.move_on_after(RETRY_DELAY_S):
                 await self._local.map_changed.wait()
-
-    async def _ask_others(
-        self, oid: int, doubts: Doubts, builder: PatchBuilder, asked: Container[int]
-    ) -> None:
-        """Ask the rest of the cluster: a node that has left the group keeps its copy for now.
-
-        The map does not name such a node, for example one that the group has left for being full.
-        """
-        for node in list(self._local.gate.map.nodes.values()):
-            if doubts.blocks - doubts.zeros <= builder.changed:
-                return
-            if node.id not in asked and node.state is not NodeState.DOWN:
-                await self._ask(node.id, oid, doubts, builder)
-                doubts = doubts.without_restored(builder.digests, builder.changed)
 
     async def _ask(self, node: int, oid: int, doubts: Doubts, builder: PatchBuilder) -> bool:
         """Add what a node can vouch for; return whether it has answered."""

@@ -183,9 +183,24 @@ class Resyncer:
             if better is not None:
                 await self._local.patch(own.oid, better)
                 self._local.counters.repaired_blocks += len(better.differs)
+        except CorruptError as error:
+            return None if await self.repair_from_any_node(own.oid) else error
         except SheepError as error:
             return error
         return None
+
+    async def repair_from_any_node(self, oid: int) -> bool:
+        """Repair what no member can repair of a held object; return whether that made it whole."""
+        try:
+            better = await self.last_copy.from_any_node(oid)
+            if better is None:
+                return False
+            await self._local.patch(oid, better)
+        except SheepError as error:
+            log.info("%s: no repair from other nodes: %s", describe_oid(oid), error)
+            return False
+        self._local.counters.repaired_blocks += len(better.differs)
+        return not better.damaged
 
     async def note_missed(self, oid: int, version: int) -> None:
         """Confirm that a sync member has a change that this node will miss, and record the miss.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.waiting import wait_until
 from sheepfs.core.errors import CorruptError
+from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
 from storaged.store.segments.record import PAGE_SLOTS
 from storaged.store.tables import sums_of
@@ -90,22 +92,29 @@ async def test_while_another_is_expected_back_nobody_takes_less(tmp_path: Path) 
 
 
 @in_soak
-@pytest.mark.parametrize("is_outdated", [False, True])
-async def test_a_node_that_has_left_the_group_supplies_a_bad_block(tmp_path, is_outdated) -> None:
-    async with static_cluster(tmp_path, 3) as (cluster, router):
-        await lone(cluster, router, 2)
-        cluster.idle = {2}
-        cluster.publish([1])
+@pytest.mark.parametrize("members", [[1], [1, 4]])
+@pytest.mark.parametrize("has_lost_one", [False, True])
+async def test_a_node_that_has_left_the_group_supplies_bad_blocks(tmp_path, members, has_lost_one):
+    async with static_cluster(tmp_path, 5) as (cluster, router):
+        await lone(cluster, router, 2, *members[1:])
+        cluster.idle = {2, 5}
+        cluster.nodes[5].server.handlers[Op.VOUCH] = lambda *_: None  # It never answers.
+        cluster.publish(members)
         await wait_until(lambda: router.map.epoch == cluster.map.epoch)
-        if is_outdated:
-            await change(cluster, router, OID, b"b" * BLOCK, V, V + 1)
-        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await change(cluster, router, OID, b"b" * BLOCK, V, V + 1)
+        sums = sums_of(await cluster.nodes[1].store.table(OID))
+        for node in members:
+            for block in (0, 3) if has_lost_one else (3,):
+                await cluster.nodes[node].probe.spoil(OID, block * BLOCK + 7)
         await cluster.nodes[3].start()
-        cluster.publish([1], [3])
+        cluster.publish(members, [3])
         await wait_until(lambda: joined(cluster, 3))
         for node in 1, 3:
             assert read(cluster, node, OID, 3) == b"a" * BLOCK
-            assert read(cluster, node, OID, 0) == (b"b" if is_outdated else b"a") * BLOCK
+            assert sums_of(await cluster.nodes[node].store.table(OID)) == sums
+            # Node 2 has only an outdated block 0.
+            with pytest.raises(CorruptError) if has_lost_one else nullcontext():
+                assert read(cluster, node, OID, 0) == b"b" * BLOCK
 
 
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
