@@ -135,7 +135,9 @@ class ScrubWatch(logging.Handler):
         if record.levelno < logging.ERROR and any(node.disk.is_short for node in world.nodes):
             return  # What must grow to be levelled stays behind as long as the disk is full.
         known = {world.spoiled.name, *world.salvaged} if world.spoiled else world.salvaged
-        is_lost = record.levelno >= logging.ERROR
+        # The other copies are on nodes that were given up. The seed's end shows if they return.
+        is_alone = "no other copy" in record.getMessage() and not all(n.is_up for n in world.nodes)
+        is_lost = record.levelno >= logging.ERROR and not is_alone
         if name not in known or (is_lost and not world.salvaged):
             world.fail(AssertionError(f"scrubbing says: {record.getMessage()}"))
 
