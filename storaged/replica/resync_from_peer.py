@@ -124,6 +124,9 @@ class Resyncer:
                 damaged.append(node)
             except SheepError as error:
                 problem = error
+        if source is None and own is not None and self._gate.node in group.sync:
+            is_whole = damaged == others and await self.repair_from_any_node(oid)
+            return None if is_whole else problem
         if self._gate.node not in group.joining or group.away or damaged != others:
             return problem  # A node that is expected back may have what the others lack.
         try:

@@ -117,6 +117,18 @@ async def test_a_node_that_has_left_the_group_supplies_bad_blocks(tmp_path, memb
                 assert read(cluster, node, OID, 0) == b"b" * BLOCK
 
 
+@in_soak
+async def test_members_with_the_same_bad_block_get_it_from_a_former_one(tmp_path):
+    async with static_cluster(tmp_path, 4) as (cluster, router):
+        await lone(cluster, router, 2, 4)
+        cluster.idle = {2}
+        cluster.publish([1, 4])
+        for node in 1, 4:
+            await cluster.nodes[node].probe.spoil(OID, 3 * BLOCK + 7)
+        await cluster.nodes[1].replica.trust.repair(OID)
+        assert read(cluster, 1, OID, 3) == b"a" * BLOCK
+
+
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await lone(cluster, router, 2)
