@@ -299,7 +299,7 @@ def _print_findings(findings: CheckFindings) -> None:
         f" {units.format_size(findings.own_bytes)} in all: {verdict}"
     )
     if findings.clean:
-        print("This does not compare the data of the copies, but `sheepctl vdi check --deep` does.")
+        print("This does not compare the data of the copies: `sheepctl vdi check VDI --deep` does.")
 
 
 def _rows(what: str, found: Mapping[int, Sequence[object]]) -> list[tuple[str, str, str]]:
