@@ -137,7 +137,7 @@ def test_a_vm_that_has_no_etcd_goes_on_when_its_disk_is_deleted_and_when_it_is_b
     tell_two(story)
 
 
-@gate_cases("both", "back")
+@gate_cases("both")
 @slow
 @pytest.mark.parametrize("how", ["both", "there", "back"])
 def test_a_vm_goes_on_after_its_host_was_cut_off_for_a_minute(how: str) -> None:
@@ -158,7 +158,7 @@ def test_a_vm_goes_on_after_its_host_was_cut_off_for_a_minute(how: str) -> None:
     tell_two(story, idle=True)
 
 
-@slow
+@in_soak
 def test_a_vm_without_etcd_keeps_its_disk_though_all_daemons_were_restarted() -> None:
     async def story(two: Two) -> None:
         for node in two.world.nodes:
@@ -229,6 +229,7 @@ def test_a_disk_is_read_while_it_is_let_go_and_deleted_right_after_that() -> Non
     tell_two(story)
 
 
+@slow
 def test_a_holder_that_nobody_has_heard_for_long_is_given_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
