@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -324,11 +325,15 @@ class Inspector:
         await self.write()
 
     async def rest(self) -> None:
-        before = (await self._look()).st_mtime_ns
+        before, began = (await self._look()).st_mtime_ns, time.time()
         await self._file.fsync()
         await trio.sleep(IDLE_S)
         after = (await self._look()).st_mtime_ns
-        assert after == before or self._has_lost_contact(), f"the idle {self._name} has a new time"
+        # A fault can stretch the last operation over two reports, of which one was still to come.
+        was_due = self._has_met_fault() and before < after <= (began + TIME_S) * 10**9
+        assert after == before or was_due or self._has_lost_contact(), (
+            f"the idle {self._name} has a new time"
+        )
 
     async def crash(self) -> None:
         """The holder's host dies right after a flush, and an operator frees the disk later."""
