@@ -8,7 +8,7 @@ Always holds:
   operator with --force. A reader, a snapshot, a deletion or a resync never does (I6).
 - A host that is cut off looks like one without power. A holder counts as dead when a storage node
   saw it exit (the kernel closes the connections of a killed process), or when no node has heard
-  from it for `GIVEN_UP_S`. A node that is up and does not answer may have.
+  from it for `GIVEN_UP_S`. For that, every node that is up must answer.
 - A mount outlives its process, and so do its programs and their acknowledged writes. So the exit
   of a process that held the VDI for programs frees it only for a new mount at the same place.
 - A VDI that programs have open for writing, or locked against writers, is not rolled back or
@@ -241,7 +241,7 @@ def asking(router: Router) -> Ask:
         answers: dict[int, Answer] = {}
         known = map(router.map.nodes.__getitem__, witnesses(router.map, question.get("client", "")))
         nodes = across_hosts(known)
-        # A program starts its work once one node has answered, and that one may know the least.
+        # A program starts its work once it has reached one node. Give the others time to connect.
         with trio.move_on_at(connected_by):
             while not all(router.link(n.id) for n in nodes if n.state is not NodeState.DOWN):
                 await router.wait_link()

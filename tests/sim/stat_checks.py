@@ -329,7 +329,8 @@ class Inspector:
         await self._file.fsync()
         await trio.sleep(IDLE_S)
         after = (await self._look()).st_mtime_ns
-        # A fault can stretch the last operation over two reports, of which one was still to come.
+        # After a fault the previous operation may have ended only just now. Its holder then
+        # reports that change up to `TIME_S` later, which is no new change of the idle disk.
         was_due = self._has_met_fault() and before < after <= (began + TIME_S) * 10**9
         assert after == before or was_due or self._has_lost_contact(), (
             f"the idle {self._name} has a new time"
