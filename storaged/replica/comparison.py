@@ -9,6 +9,7 @@ Always holds: data that does not fit its slot is never passed on, nor is its che
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 from operator import ne
@@ -34,7 +35,7 @@ from storaged.store.format import (
 )
 from storaged.store.packed import PackedBlocks, PackLostError
 from storaged.store.patch import Difference
-from storaged.store.rows import LOST_SLOT, Contents, Stat, Table
+from storaged.store.rows import LOST_SLOT, Contents, Table
 from storaged.store.store import Store
 from storaged.store.tables import BLOCKS, packed_among, sums_of
 
@@ -82,7 +83,7 @@ async def difference(
         store.set_damaged(name, True)
         raise CorruptError(problem, bad)
     named = {n: entries[n] for n in wanted if n not in good}
-    return _with(stat, good, named)
+    return _with(stat.version, stat.lineage, good, named)
 
 
 async def ballot(store: Store, oid: int) -> Ballot | None:
@@ -111,19 +112,42 @@ async def doubts(store: Store, oid: int, agreed: bytes) -> Doubts | None:
 
 
 async def vouch(store: Store, oid: int, asked: Doubts) -> Difference:
-    """Return the doubted blocks that this copy can vouch for, and the checksums of the rest."""
-    read = await store.contents(oid, lambda _: asked.blocks)
-    stat = read.table.stat
+    """Return the doubted blocks that this node can vouch for, and the checksums of the rest."""
     wanted = _ALL.unpack(asked.flushed)
+    good = await _in_quarantine(store, oid, {n: wanted[n] for n in asked.blocks})
+    if good and not store.has(oid):
+        return _with(0, 0, good, {})
+    left = asked.blocks.difference(good)
+    read = await store.contents(oid, lambda _: left)
+    stat = read.table.stat
     # The asker may have lost the checksums too. Those of the same version stand in for them.
     is_same = (stat.version, stat.lineage) == (asked.version, asked.lineage)
-    good, others = {}, {}
-    for n, (data, found) in _intact(read, sorted(asked.blocks), store.packed).items():
+    others = {}
+    for n, (data, found) in _intact(read, sorted(left), store.packed).items():
         if is_same or found == wanted[n]:
             good[n] = data, found
         elif found:
             others[n] = found
-    return _with(stat, good, others)
+    return _with(stat.version, stat.lineage, good, others)
+
+
+async def _in_quarantine(
+    store: Store, oid: int, wanted: Mapping[int, int]
+) -> dict[int, tuple[Buffer, int]]:
+    """Return data and checksum of those `wanted` blocks that a copy in quarantine stores.
+
+    A former member puts its copy there if a member's is damaged, so it may be the only good one.
+    """
+    good: dict[int, tuple[Buffer, int]] = {}
+
+    def sought(table: Table) -> list[int]:
+        return [n for n in sorted(wanted) if n not in good and table.checksums[n] == wanted[n]]
+
+    for name in await store.relatives_in_quarantine(oid):
+        with suppress(ObjectNotFoundError, CorruptError):  # It has expired, or lost its table.
+            read = await store.contents(name, sought)
+            good |= {n: (read.data[n], real) for n, real in read.found.items() if real == wanted[n]}
+    return good
 
 
 async def tagged(store: Store, oid: int) -> dict[int, int]:
@@ -193,7 +217,10 @@ def _indexed_sums(table: Table) -> list[int]:
     return sums
 
 
-def _with(stat: Stat, sent: dict[int, tuple[Buffer, int]], named: dict[int, int]) -> Difference:
-    zeros = [n for n, (_, found) in sent.items() if not found]
-    blocks = [data for data, found in sent.values() if found]
-    return Difference(stat.version, stat.lineage, list(sent), zeros, named, blocks)
+def _with(
+    version: int, lineage: int, sent: Mapping[int, tuple[Buffer, int]], named: dict[int, int]
+) -> Difference:
+    differs = sorted(sent)
+    zeros = [n for n in differs if not sent[n][1]]
+    blocks = [sent[n][0] for n in differs if sent[n][1]]
+    return Difference(version, lineage, differs, zeros, named, blocks)

@@ -29,7 +29,7 @@ from sheepfs.metadata.catalog import Catalog
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.membership.settings import Setting
 from storaged.net.server import Client, json_object
-from storaged.replica.damage import OF_OBJECTS
+from storaged.replica.damage import DAMAGED, OF_OBJECTS
 from storaged.replica.pacing import Work
 from storaged.replica.replica import Replica
 from storaged.scrub.agreement import Agreement
@@ -279,6 +279,9 @@ class Scrubber:
             setattr(self._findings, name, getattr(found, name))
         for problem in found.problems:
             self._findings.add(problem)
+            if problem.what == DAMAGED:
+                # A former member deletes its copy if this one seems good, and it is not read yet.
+                self._replica.store.set_damaged(problem.oid, True)
         self._findings.problems.overflow |= found.problems.overflow
 
     async def _save_damage(self) -> None:

@@ -288,6 +288,12 @@ class Store:
         await self._visit_quarantine(lambda stat: found.append(PutAside.of(stat)))
         return found
 
+    async def relatives_in_quarantine(self, oid: int) -> Sequence[int]:
+        """Return the names of the copies of an object, and of those it can share blocks with."""
+        if not self._catalog.quarantined:
+            return []
+        return [name for name in await ask(self._segments.family, oid) if name >= SHELF]
+
     async def version_in_quarantine(self, oid: int, number: int) -> int | None:
         """Return the version of the copy with this number; None if there is none."""
         name = rows.quarantined(oid, number)

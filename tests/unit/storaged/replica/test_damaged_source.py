@@ -129,6 +129,50 @@ async def test_members_with_the_same_bad_block_get_it_from_a_former_one(tmp_path
         assert read(cluster, 1, OID, 3) == b"a" * BLOCK
 
 
+@in_soak
+@pytest.mark.parametrize("keeps_object", [False, True])
+async def test_a_bad_block_comes_back_from_a_former_members_quarantine(tmp_path, keeps_object):
+    async with static_cluster(tmp_path, 4) as (cluster, router):
+        await lone(cluster, router, 2, 4)
+        former = cluster.nodes[2]
+        former.store.keep_copy(OID, 1)
+        await change(cluster, router, OID, b"b" * BLOCK, V, V + 1)
+        former.store.keep_copy(OID, 2)
+        await change(cluster, router, OID, b"c" * 2 * BLOCK, V + 1, V + 2)
+        cluster.idle = {2}
+        cluster.publish([1, 4])
+        await wait_until(lambda: router.map.epoch == cluster.map.epoch)
+        if not keeps_object:
+            former.store.delete(OID)
+        # Block 0 is now as in the second copy alone, and block 1 as in no copy of node 2.
+        await change(cluster, router, OID, b"b" * BLOCK + b"d" * BLOCK, V + 2, V + 3)
+        for node in 1, 4:
+            for block in 0, 1, 3:
+                await cluster.nodes[node].probe.spoil(OID, block * BLOCK + 7)
+        with pytest.raises(CorruptError):
+            await repair(cluster, 1)
+        assert [read(cluster, 1, OID, i) for i in (0, 3)] == [b"b" * BLOCK, b"a" * BLOCK]
+        with pytest.raises(CorruptError):
+            read(cluster, 1, OID, 1)
+
+
+@in_soak
+async def test_a_block_that_is_bad_in_quarantine_too_is_not_handed_out(tmp_path):
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        cluster.idle = {2}
+        cluster.publish([1])
+        await cluster.nodes[2].probe.spoil(OID, 3 * BLOCK + 7)
+        cluster.nodes[2].store.quarantine(OID)
+        for block in 3, 4:
+            await cluster.nodes[1].probe.spoil(OID, block * BLOCK + 7)
+        with pytest.raises(CorruptError):
+            await repair(cluster, 1)
+        assert read(cluster, 1, OID, 4) == b"a" * BLOCK
+        with pytest.raises(CorruptError):
+            read(cluster, 1, OID, 3)
+
+
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await lone(cluster, router, 2)

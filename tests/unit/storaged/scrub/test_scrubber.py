@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from fakes.bad_sectors import BadSectors
 from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd
@@ -28,6 +28,7 @@ from sheepfs.metadata.catalog import Catalog
 from storaged.membership.settings import Setting
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub import scrubber as scrub
+from storaged.scrub.damage_keeper import DamageKeeper
 from storaged.scrub.schedule import Kind
 from storaged.scrub.scrubber import Scrubber
 from storaged.store.segments.record import PAGE_SLOTS
@@ -460,6 +461,26 @@ async def test_how_far_a_pass_came_and_what_it_found_survive_a_restart(tmp_path:
                 await wait_until(lambda: whole.status(1)["checked_objects"] >= 4)
             assert bool(whole.status(1)["problems"]) == bool(expected)
             assert whole.status(1)["passes"][Kind.DEEP]["completed"] == (1 if expected else 0)
+
+
+@in_soak
+async def test_a_damaged_copy_counts_as_such_from_the_restart_on(tmp_path, monkeypatch):
+    """Otherwise a former member would delete its good copy before this one is read again."""
+    async with scrubbed(tmp_path) as whole:
+        for number in (1, 2, 3):
+            await whole.nodes[number].probe.spoil(OID, 5 * BLOCK)
+        await whole.run(Kind.DEEP)
+        await wait_until(lambda: len(whole.status(1)["problems"]) == 1)
+        note = whole.nodes[1].path / "scrub.json"
+        await wait_until(lambda: note.exists() and json.loads(note.read_bytes())["problems"])
+        await whole.stop(1)
+        monkeypatch.setattr(DamageKeeper, "run", lambda _: trio.sleep_forever())
+        await whole.nodes[1].start()
+        whole.cluster.publish([1, 2, 3])
+        await whole.start(1)
+        await wait_until(lambda: whole.status(1)["problems"])
+        store = whole.nodes[1].store
+        assert [store.get(oid).damaged for oid in (OID, OTHER)] == [True, False]
 
 
 class Asker:
