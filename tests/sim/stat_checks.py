@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -325,16 +324,15 @@ class Inspector:
         await self.write()
 
     async def rest(self) -> None:
-        before, began = (await self._look()).st_mtime_ns, time.time()
+        if self._has_met_fault():
+            # The previous operation may have ended only just now, and is still to be reported.
+            await trio.sleep(TIME_S)
+            await self._wait_settled()
+        before = (await self._look()).st_mtime_ns
         await self._file.fsync()
         await trio.sleep(IDLE_S)
         after = (await self._look()).st_mtime_ns
-        # After a fault the previous operation may have ended only just now. Its holder then
-        # reports that change up to `TIME_S` later, which is no new change of the idle disk.
-        was_due = self._has_met_fault() and before < after <= (began + TIME_S) * 10**9
-        assert after == before or was_due or self._has_lost_contact(), (
-            f"the idle {self._name} has a new time"
-        )
+        assert after == before or self._has_lost_contact(), f"the idle {self._name} has a new time"
 
     async def crash(self) -> None:
         """The holder's host dies right after a flush, and an operator frees the disk later."""
