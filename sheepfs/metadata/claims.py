@@ -175,13 +175,13 @@ class Claims:
         return any(answer.get("heard") for answer in await self._answers({"client": last.client}))
 
     async def is_silent(self, client: str) -> bool:
-        """Return whether storage nodes answer, and none hears a mount."""
+        """Return whether all running witnesses of a mount answer, and none hears it."""
         # Twice: a network or a node that has just returned gives it time to reconnect.
         for pause_s in (0, RETURNS_WITHIN_S + PING_EVERY_S):
             await trio.sleep(pause_s)
             answers = await self._answers({"client": client})
             # A node of an older version does not say.
-            if not answers or any(answer.get("heard", True) for answer in answers):
+            if not _is_complete(answers) or any(answer.get("heard", True) for answer in answers):
                 return False
         return True
 
@@ -215,8 +215,12 @@ def _has_exited(answers: list[Answer]) -> bool:
     return any(answer.get("ended") for answer in answers)
 
 
+def _is_complete(answers: list[Answer]) -> bool:
+    return bool(answers) and not any(answer.get("is_partial") for answer in answers)
+
+
 def _is_given_up(answers: list[Answer]) -> bool:
-    if not answers or any(answer.get("is_partial") for answer in answers):
+    if not _is_complete(answers):
         return False
     return all(answer.get("silent_s", 0.0) > GIVEN_UP_S for answer in answers)
 

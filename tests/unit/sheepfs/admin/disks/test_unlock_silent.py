@@ -5,10 +5,12 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from e2e.soak import in_soak
 from sheepfs.admin.disks import vdis
 from sheepfs.admin.disks.open_vdi import open_vdi
 from sheepfs.runtime.callbacks import OperationError
 from sim.two_hosts import LEASE_OVER_S
+from sim.world import down
 from unit.sheepfs.admin.simulated import read, simulated
 
 
@@ -50,6 +52,27 @@ async def test_a_holder_without_etcd_is_spared_also_if_no_node_can_be_asked(clie
         two.world.network.cut("other", node)
     assert await taken_from(client, two) is None
     await two.goes_on()
+
+
+@in_soak
+@simulated
+async def test_a_holder_is_spared_while_a_node_that_may_hear_it_does_not_answer(client, two):
+    two.lose_etcd()
+    two.world.network.cut("mount", "n1")
+    for node in ("n2", "n3"):
+        two.world.network.cut("other", node)
+    await trio.sleep(LEASE_OVER_S)
+    assert await taken_from(client, two) is None
+
+
+@in_soak
+@simulated
+async def test_a_node_that_has_died_with_the_holder_is_not_waited_for(client, two):
+    two.isolate()
+    with down(node := two.world.nodes[0]):
+        await node.kill(power=True)
+        await trio.sleep(LEASE_OVER_S)
+        assert await taken_from(client, two) == "mount"
 
 
 @simulated
