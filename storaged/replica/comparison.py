@@ -114,39 +114,37 @@ async def doubts(store: Store, oid: int, agreed: bytes) -> Doubts | None:
 async def vouch(store: Store, oid: int, asked: Doubts) -> Difference:
     """Return the doubted blocks that this node can vouch for, and the checksums of the rest."""
     wanted = _ALL.unpack(asked.flushed)
-    good = await _in_quarantine(store, oid, {n: wanted[n] for n in asked.blocks})
-    if good and not store.has(oid):
-        return _with(0, 0, good, {})
-    left = asked.blocks.difference(good)
-    read = await store.contents(oid, lambda _: left)
+    sought = {n: wanted[n] for n in asked.blocks}
+    if not store.has(oid) and (aside := await _in_quarantine(store, oid, sought)):
+        return _with(0, 0, aside, {})
+    read = await store.contents(oid, lambda _: sought)
     stat = read.table.stat
     # The asker may have lost the checksums too. Those of the same version stand in for them.
     is_same = (stat.version, stat.lineage) == (asked.version, asked.lineage)
-    others = {}
-    for n, (data, found) in _intact(read, sorted(left), store.packed).items():
-        if is_same or found == wanted[n]:
-            good[n] = data, found
-        elif found:
-            others[n] = found
+    intact = _intact(read, sorted(sought), store.packed)
+    good = {n: block for n, block in intact.items() if is_same or block[1] == sought[n]}
+    good |= await _in_quarantine(store, oid, {n: sought[n] for n in sought if n not in good})
+    others = {n: found for n, (_, found) in intact.items() if found and n not in good}
     return _with(stat.version, stat.lineage, good, others)
 
 
 async def _in_quarantine(
-    store: Store, oid: int, wanted: Mapping[int, int]
+    store: Store, oid: int, sought: Mapping[int, int]
 ) -> dict[int, tuple[Buffer, int]]:
-    """Return data and checksum of those `wanted` blocks that a copy in quarantine stores.
+    """Return the blocks with the `sought` checksums that an object's copies in quarantine store.
 
     A former member puts its copy there if a member's is damaged, so it may be the only good one.
+    The copies of relatives do not count: their guests can craft a block with any checksum.
     """
     good: dict[int, tuple[Buffer, int]] = {}
 
-    def sought(table: Table) -> list[int]:
-        return [n for n in sorted(wanted) if n not in good and table.checksums[n] == wanted[n]]
+    def still_sought(table: Table) -> list[int]:
+        return [n for n in sorted(sought) if n not in good and table.checksums[n] == sought[n]]
 
-    for name in await store.relatives_in_quarantine(oid):
+    for name in await store.names_in_quarantine(oid) if sought else ():
         with suppress(ObjectNotFoundError, CorruptError):  # It has expired, or lost its table.
-            read = await store.contents(name, sought)
-            good |= {n: (read.data[n], real) for n, real in read.found.items() if real == wanted[n]}
+            read = await store.contents(name, still_sought)
+            good |= {n: (read.data[n], real) for n, real in read.found.items() if real == sought[n]}
     return good
 
 

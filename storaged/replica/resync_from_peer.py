@@ -113,6 +113,7 @@ class Resyncer:
             return UnreachableError(f"node {source} is not a sync member of the group")
         problem: SheepError = ObjectNotFoundError("the group has no other sync member")
         damaged: list[int] = []
+        lacking: list[int] = []
         for node in others if source is None else [source]:
             try:
                 await self._copy_from(node, oid, exact=exact and source is not None)
@@ -122,10 +123,14 @@ class Resyncer:
             except CorruptError as error:
                 problem = error
                 damaged.append(node)
+            except ObjectNotFoundError as error:
+                problem = error
+                lacking.append(node)
             except SheepError as error:
                 problem = error
         if source is None and own is not None and self._gate.node in group.sync:
-            is_whole = damaged == others and await self.repair_from_any_node(oid)
+            no_member_can_help = len(damaged) + len(lacking) == len(others)
+            is_whole = no_member_can_help and await self.repair_from_any_node(oid)
             return None if is_whole else problem
         if self._gate.node not in group.joining or group.away or damaged != others:
             return problem  # A node that is expected back may have what the others lack.

@@ -146,7 +146,7 @@ class Store:
         return self._catalog.ids(after, layers)
 
     def set_damaged(self, oid: int, is_damaged: bool) -> None:
-        """Set whether an object's entry shows it as damaged. A restart forgets this."""
+        """Set whether an object's entry shows it as damaged. The store does not save this."""
         self._catalog.set_damaged(oid, is_damaged)
 
     @property
@@ -288,11 +288,10 @@ class Store:
         await self._visit_quarantine(lambda stat: found.append(PutAside.of(stat)))
         return found
 
-    async def relatives_in_quarantine(self, oid: int) -> Sequence[int]:
-        """Return the names of the copies of an object, and of those it can share blocks with."""
-        if not self._catalog.quarantined:
-            return []
-        return [name for name in await ask(self._segments.family, oid) if name >= SHELF]
+    async def names_in_quarantine(self, oid: int) -> Sequence[int]:
+        """Return the names of one object's copies in quarantine."""
+        family = await ask(self._segments.family, oid) if self._catalog.quarantined else []
+        return [name for name in family if name >= SHELF and name % SHELF == oid]
 
     async def version_in_quarantine(self, oid: int, number: int) -> int | None:
         """Return the version of the copy with this number; None if there is none."""

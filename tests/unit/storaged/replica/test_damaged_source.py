@@ -13,10 +13,13 @@ from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.waiting import wait_until
 from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import make_layer
 from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
+from storaged.store.entry import sibling
 from storaged.store.segments.record import PAGE_SLOTS
 from storaged.store.tables import sums_of
+from unit.sheepfs.kernels.test_local_blocks import crafted
 from unit.storaged.replica.one_object import BLOCK, OID, OTHER, V, change, joined, read, repair
 
 
@@ -118,14 +121,17 @@ async def test_a_node_that_has_left_the_group_supplies_bad_blocks(tmp_path, memb
 
 
 @in_soak
-async def test_members_with_the_same_bad_block_get_it_from_a_former_one(tmp_path):
+@pytest.mark.parametrize("other_copy", ["damaged", "missing"])
+async def test_a_member_whose_peer_cannot_help_asks_a_former_one(tmp_path, other_copy):
     async with static_cluster(tmp_path, 4) as (cluster, router):
         await lone(cluster, router, 2, 4)
         cluster.idle = {2}
         cluster.publish([1, 4])
         for node in 1, 4:
             await cluster.nodes[node].probe.spoil(OID, 3 * BLOCK + 7)
-        await cluster.nodes[1].replica.trust.repair(OID)
+        if other_copy == "missing":
+            cluster.nodes[4].store.delete(OID)
+        await repair(cluster, 1)
         assert read(cluster, 1, OID, 3) == b"a" * BLOCK
 
 
@@ -171,6 +177,24 @@ async def test_a_block_that_is_bad_in_quarantine_too_is_not_handed_out(tmp_path)
         assert read(cluster, 1, OID, 4) == b"a" * BLOCK
         with pytest.raises(CorruptError):
             read(cluster, 1, OID, 3)
+
+
+@in_soak
+async def test_a_clones_block_with_the_same_checksum_never_repairs_its_template(tmp_path):
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        await change(cluster, router, OID, crafted(1), V, V + 1)
+        former, clone = cluster.nodes[2], sibling(OID, make_layer(5, 2, 3))
+        former.probe.write(clone, 0, crafted(2), V + 2, create=True, base=OID)
+        cluster.idle = {2}
+        cluster.publish([1])
+        former.store.quarantine(clone)
+        former.store.delete(OID)
+        await cluster.nodes[1].probe.spoil(OID, 2000)
+        with pytest.raises(CorruptError):
+            await repair(cluster, 1)
+        with pytest.raises(CorruptError):
+            read(cluster, 1, OID, 0)
 
 
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
