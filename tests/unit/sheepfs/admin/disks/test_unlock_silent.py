@@ -67,6 +67,21 @@ async def test_a_holder_is_spared_while_a_node_that_may_hear_it_does_not_answer(
 
 @in_soak
 @simulated
+async def test_a_node_that_answers_late_is_asked_again(client, two):
+    two.isolate()
+    await trio.sleep(LEASE_OVER_S)
+    ask, late = two.other.catalog.claims.ask, iter([True, True, False, True])
+
+    async def ask_with_late_node(question):
+        answers = await ask(question)
+        return [{**each, "is_partial": True} for each in answers] if next(late, False) else answers
+
+    two.other.catalog.claims.ask = ask_with_late_node
+    assert await taken_from(client, two) == "mount"
+
+
+@in_soak
+@simulated
 async def test_a_node_that_has_died_with_the_holder_is_not_waited_for(client, two):
     two.isolate()
     with down(node := two.world.nodes[0]):
