@@ -115,9 +115,12 @@ async def vouch(store: Store, oid: int, asked: Doubts) -> Difference:
     """Return the doubted blocks that this node can vouch for, and the checksums of the rest."""
     wanted = _ALL.unpack(asked.flushed)
     sought = {n: wanted[n] for n in asked.blocks}
-    if not store.has(oid) and (aside := await _in_quarantine(store, oid, sought)):
-        return _with(0, 0, aside, {})
-    read = await store.contents(oid, lambda _: sought)
+    try:
+        read = await store.contents(oid, lambda _: sought)
+    except (ObjectNotFoundError, CorruptError):
+        if aside := await _in_quarantine(store, oid, sought):
+            return _with(0, 0, aside, {})
+        raise
     stat = read.table.stat
     # The asker may have lost the checksums too. Those of the same version stand in for them.
     is_same = (stat.version, stat.lineage) == (asked.version, asked.lineage)
