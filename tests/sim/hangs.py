@@ -57,7 +57,7 @@ def can_serve(world: World) -> bool:
         return False
     # After an outage a group waits for its last members, until the peer wait has ended.
     awaited = (node for mark in found.unwritten.values() if mark.is_resumed for node in mark.nodes)
-    if any(found.nodes[node].address not in well for node in awaited if node in found.nodes):
+    if any(found.nodes[n].address not in well - hung for n in awaited if n in found.nodes):
         return False
     return all(
         sum(found.nodes[node].address not in hung for node in group.sync) >= found.needed(copies)
