@@ -137,7 +137,8 @@ async def _in_quarantine(
     """Return the blocks with the `sought` checksums that an object's copies in quarantine store.
 
     A former member puts its copy there if a member's is damaged, so it may be the only good one.
-    The copies of relatives do not count: their guests can craft a block with any checksum.
+    Copies of other objects, such as a clone's, do not count: a guest can craft a block with any
+    checksum, and would then get its own bytes into the template.
     """
     good: dict[int, tuple[Buffer, int]] = {}
 

@@ -97,8 +97,8 @@ class LastCopy:
     async def from_any_node(self, oid: int) -> Patch | None:
         """Return a patch with the bad blocks of a held object that any running node can supply.
 
-        A node keeps its copy for a while after the group has left it, if only in quarantine, and
-        the map does not name that node. None if nothing was found. Raises SheepError.
+        A node that has left the group may still have its copy, perhaps in quarantine. The map does
+        not name that node, so all are asked. None if nothing was found. Raises SheepError.
         """
         local = self._local
         doubts = await local.packs.read(comparison.doubts, oid, b"")

@@ -280,7 +280,8 @@ class Scrubber:
         for problem in found.problems:
             self._findings.add(problem)
             if problem.what == DAMAGED:
-                # A former member deletes its copy if this one seems good, and it is not read yet.
+                # The store has forgotten the damage, and this copy is only read again later. If
+                # it seemed good until then, a former member would delete the only good copy.
                 self._replica.store.set_damaged(problem.oid, True)
         self._findings.problems.overflow |= found.problems.overflow
 
