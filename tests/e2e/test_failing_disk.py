@@ -137,6 +137,9 @@ def site(
     made = Site(tmp_path_factory.mktemp(request.param), request.param)
     try:
         made.mounted.start()
+        # On a busy machine the emulated drive is far slower than its peers. Its node would be taken
+        # out as sick, and so miss the requests that are meant to fail.
+        made.cluster.sheepctl("node", "flapping", "--slow", "0")
         yield made
     finally:
         made.destroy()
@@ -330,6 +333,7 @@ def test_what_a_failed_sync_left_in_memory_only_comes_from_others_when_the_daemo
         fd = stack.enter_context(path.open("r+b", buffering=0)).fileno()
         os.pwrite(fd, old, 0)
         os.fsync(fd)
+        mounted.wait_healthy()
         (copies,) = new_data(site.cluster, before)
         (victim,) = (copy for copy in copies if copy.node == VICTIM)
         victim.wait_for(old)
