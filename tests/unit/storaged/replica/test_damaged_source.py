@@ -163,6 +163,29 @@ async def test_a_bad_block_comes_back_from_a_former_members_quarantine(tmp_path,
 
 
 @in_soak
+async def test_the_quarantine_supplies_a_block_whose_page_the_live_copy_has_lost(tmp_path):
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await lone(cluster, router, 2)
+        former = cluster.nodes[2]
+        former.store.keep_copy(OID)
+        # A write this long gives the live copy a page of slots that the quarantine does not share.
+        await change(cluster, router, OID, b"a" * PAGE_SLOTS * BLOCK, V, V + 1)
+        await former.probe.put_in_place()
+        former.stop()
+        await former.ended()
+        Drive(former.path).lose_page(OID)
+        await former.start()
+        cluster.idle = {2}
+        cluster.publish([1])
+        await wait_until(lambda: cluster.nodes[1].router.link(2) is not None)
+        with pytest.raises(CorruptError):
+            read(cluster, 2, OID, 3)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await repair(cluster, 1)
+        assert read(cluster, 1, OID, 3) == b"a" * BLOCK
+
+
+@in_soak
 async def test_a_block_that_is_bad_in_quarantine_too_is_not_handed_out(tmp_path):
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await lone(cluster, router, 2)
