@@ -23,6 +23,9 @@ STALL_LOG_S = 5.0
 _LASTING_S = 0.5
 """After a stall, a disk that works again also has pending operations, but each only briefly. One
 that stays for this long shows that the disk still waits."""
+_QUICK_STEPS_S = 2.5
+"""For this long after a stalled operation has ended, even brief ones continue the stall. Its
+request may be passing through them on the way to another long wait."""
 
 
 class Waits(Protocol):
@@ -65,6 +68,7 @@ class StallWatch:
         self._pending: dict[Waits, tuple[object, float]] = {}
         """For each kind, its oldest operation and when that was first seen."""
         self._cause_ended_at = inf
+        self._last_stalled_at = -inf
 
     def look(self) -> str:
         """Poll the oldest operations, log a change, and return `reason`."""
@@ -97,6 +101,7 @@ class StallWatch:
     def take_over(self, reason: str) -> None:
         """Continue a stall that was noticed elsewhere, if operations wait at the next look."""
         self.reason, self._cause_ended_at = reason, inf
+        self._last_stalled_at = trio.current_time()
 
     def _report(self, reason: str) -> None:
         if reason != self.reason:
@@ -107,6 +112,8 @@ class StallWatch:
         self.take_over(reason)
 
     def _is_continued(self, now: float) -> bool:
+        if self._pending and now - self._last_stalled_at < _QUICK_STEPS_S:
+            return True
         self._cause_ended_at = min(self._cause_ended_at, now)
         since = min([since for _, since in self._pending.values()], default=inf)
         if since > self._cause_ended_at:

@@ -97,9 +97,11 @@ async def reasons(watch, kinds, seconds):
         (["--", "-b"], "--"),
         (["-b"] * 6 + ["--"], "AAAAAB-"),
         (["-b", "-b", "c-", "c-", "--"], "AAAA-"),
-        (["-b", "-c", "-d", "-d"], "A---"),
+        (["-b", "-c"] + ["-d"] * 6, "AAAAAAAB"),
+        (["-b", "-c", "-d", "-e", "-e"], "AAA--"),
+        (["-b", "-c", "-d", "-d", "-e", "-f", "-f", "-g"], "AAAAA---"),
     ],
-    ids=["idle", "a second wait", "a third wait", "busy"],
+    ids=["idle", "a second wait", "a third wait", "a wait after quick steps", "busy", "slow"],
 )
 async def test_a_stall_lasts_while_its_request_waits_for_something_else(
     autojump_clock, afterwards, expected
