@@ -46,7 +46,7 @@ ended as the network returns, until it reconnects. A dead holder's lock lasts lo
 ASKED = 5
 """How many of its witnesses to ask about a mount. If none of them hears it, all are asked."""
 ASK_TIMEOUT_S = 1.0
-ASK_AGAIN_FOR_S = 10.0
+ASK_AGAIN_FOR_S = 15.0
 """Time for a slow witness to answer, or for the map to list a dead one as down."""
 
 Answer = Mapping[str, Any]
@@ -178,23 +178,24 @@ class Claims:
 
     async def is_silent(self, client: str) -> bool:
         """Return whether all witnesses that are up answer, and none hears a mount."""
-        # Twice: a network or a node that has just returned gives it time to reconnect.
-        for pause_s in (0, RETURNS_WITHIN_S + PING_EVERY_S):
-            await trio.sleep(pause_s)
-            if not await self._all_deny_hearing(client):
-                return False
-        return True
-
-    async def _all_deny_hearing(self, client: str) -> bool:
         give_up = trio.current_time() + ASK_AGAIN_FOR_S
+        was_complete = False
         while True:
             answers = await self._answers({"client": client})
             # A node of an older version does not say.
-            if not answers or any(answer.get("heard", True) for answer in answers):
+            if any(answer.get("heard", True) for answer in answers):
                 return False
-            if _is_complete(answers) or trio.current_time() > give_up:
-                return _is_complete(answers)
-            await trio.sleep(ASK_TIMEOUT_S)
+            if _is_complete(answers):
+                # Twice in a row: a mount needs time to reconnect if a network has just returned.
+                if was_complete:
+                    return True
+                was_complete = True
+                await trio.sleep(RETURNS_WITHIN_S + PING_EVERY_S)
+            elif trio.current_time() < give_up:
+                was_complete = False
+                await trio.sleep(ASK_TIMEOUT_S)
+            else:
+                return False
 
     async def last_owner(self, vdi: int) -> str:
         """Return who attached the VDI last; empty if that mount has released it cleanly."""

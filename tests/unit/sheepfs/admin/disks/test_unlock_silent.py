@@ -1,6 +1,7 @@
 """`unlock(if_silent=True)` takes a disk from a host that nobody hears, and from no other."""
 
 from contextlib import AsyncExitStack
+from itertools import count
 
 import pytest
 import trio
@@ -78,6 +79,43 @@ async def test_a_node_that_answers_late_is_asked_again(client, two):
 
     two.other.catalog.claims.ask = ask_with_late_node
     assert await taken_from(client, two) == "mount"
+
+
+@in_soak
+@simulated
+async def test_the_nodes_are_asked_again_if_none_answers_at_first(client, two):
+    two.isolate()
+    await trio.sleep(LEASE_OVER_S)
+    for node in ("n1", "n2", "n3"):
+        two.world.network.cut("other", node)
+
+    async def let_the_asker_return():
+        await trio.sleep(4)
+        two.world.network.repair()
+        two.isolate()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(let_the_asker_return)
+        assert await taken_from(client, two) == "mount"
+
+
+@in_soak
+@simulated
+async def test_a_holder_has_time_to_reconnect_after_a_gap_in_the_answers(client, two):
+    two.isolate()
+    await trio.sleep(LEASE_OVER_S)
+    ask, rounds = two.other.catalog.claims.ask, count(1)
+
+    async def ask_across_an_outage(question):
+        number = next(rounds)
+        answers = [] if number == 2 else await ask(question)
+        if number == 3:  # The network returns for the asker first, and then for the holder.
+            two.world.network.repair()
+        return answers
+
+    two.other.catalog.claims.ask = ask_across_an_outage
+    assert await taken_from(client, two) is None
+    await two.goes_on()
 
 
 @in_soak
