@@ -54,6 +54,7 @@ class LiveRecord:
         waits: what waits for etcd, and why; empty if nothing does.
         may_round_up: gets the sizes before and after each growth, and returns whether zeros at the
             file's end would do no harm after a crash.
+        is_changing: returns whether a change is in flight.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class LiveRecord:
         self._unstored = unstored
         self.waits = ""
         self.may_round_up: Callable[[int, int], bool] = lambda old_size, size: False
+        self.is_changing: Callable[[], bool] = lambda: replicator.busy
         self._hurried_at = math.inf
         self.modified = 0.0
         self._stamps = Stamps(attachment)
@@ -218,7 +220,7 @@ class LiveRecord:
             if changes == self._counted:
                 return
             # The nodes may answer before a write in flight reaches them.
-            is_quiet = not self._replicator.busy
+            is_quiet = not self.is_changing()
             try:
                 await self._map.load_all(object_count(self.size))
                 open_layers = {record.layer, record.next} - {0}

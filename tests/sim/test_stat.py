@@ -335,6 +335,25 @@ def test_a_discard_subtracts_only_what_its_objects_had():
     tell_two(story)
 
 
+@in_soak
+def test_a_write_that_is_still_copying_its_object_during_a_count_is_counted_later():
+    async def story(two):
+        await two.one.snapshot(two.vdi, "a")
+        # The count after an attach asks about the frozen object. Later counts then need no node.
+        await two.volume.detach()
+        await two.volume.attach()
+        await trio.sleep(COUNTED_S)
+        async with trio.open_nursery() as nursery:
+            for node in ("n1", "n2", "n3"):
+                two.world.network.cut("mount", node)
+            nursery.start_soon(two.write, b"b", BLOCK_SIZE)
+            await trio.sleep(COUNTED_S)
+            two.heal()
+        assert (await seen(two, after_s=COUNTED_S)).allocated == 2 * BLOCK_SIZE
+
+    tell_two(story)
+
+
 def test_data_under_a_record_of_an_earlier_release_has_blocks():
     async def story(two):
         def zeroed(record):
