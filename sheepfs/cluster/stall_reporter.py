@@ -4,7 +4,8 @@ A mount tells the nodes first. But if the storage network is what has failed, th
 the status may reach none of the nodes that the mount reaches.
 
 Always holds:
-- Without a stall there is no task, lease or key. One shorter than `REPORT_EVERY_S` writes nothing.
+- Without a stall there is no task, lease or key.
+- A stall that ends within `REPORT_EVERY_S` writes nothing.
 - A report ends with the last stall, or `LEASE_TTL_S` after its mount has died or lost etcd.
 """
 

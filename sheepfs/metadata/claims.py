@@ -186,7 +186,8 @@ class Claims:
             if any(answer.get("heard", True) for answer in answers):
                 return False
             if _is_complete(answers):
-                # Twice in a row: a mount needs time to reconnect if a network has just returned.
+                # It takes two complete answers in a row, with a pause between them. If the network
+                # has only just returned, the mount needs that pause to reconnect.
                 if was_complete:
                     return True
                 was_complete = True
