@@ -303,7 +303,7 @@ class Etcd:
         """Renew a lease; False when it is gone for good (see Store)."""
 
         def call(member: Member, client: Any, timeout_s: float) -> bool:
-            known = member.guard.known
+            known, until = member.guard.known, time.monotonic() + timeout_s
             # A stream of one message is a unary call on the wire, which takes no new threads.
             renew = client.channel.unary_unary(
                 "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -313,6 +313,7 @@ class Etcd:
             reply = renew(etcdrpc.LeaseKeepAliveRequest(ID=lease), timeout_s, _NEEDS_LEADER)
             if reply is None:
                 raise UnreachableError("etcd ended the renewal without an answer")
+            member.check_term(client, reply, until)
             if reply.header.revision < known.revision:
                 # A renewal has this member's own revision, which may just be behind.
                 member.look(client, timeout_s)

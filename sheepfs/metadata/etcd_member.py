@@ -3,6 +3,7 @@
 Always holds:
 - The first request on a new connection is a read. Before the connection is used, the member
   has shown the revision and the last write that were known: that detects an etcd rollback.
+- No answer counts before the member's timeline was checked in the raft term of that answer (I19).
 """
 
 from __future__ import annotations
@@ -78,6 +79,8 @@ class Member:
         self._connected: Any = None
         """The client, once it has reached etcd."""
         self._doubted = self._proven = 0.0
+        self._checked_term = (0, 0)
+        """The cluster id and raft term in which it last had this program's timeline."""
         self._lock = threading.Lock()
 
     def client(self) -> Any:
@@ -156,8 +159,9 @@ class Member:
     def last_write(self, client: Any, timeout_s: float, revision: int = 0) -> LastWrite | None:
         """See `Store.last_write`. Raises grpc.RpcError."""
         request = etcdrpc.RangeRequest(key=LAST_WRITE.encode(), revision=revision)
+        until = time.monotonic() + timeout_s
         try:
-            found = client.kvstub.Range(request, max(timeout_s, 0)).kvs
+            reply = client.kvstub.Range(request, max(timeout_s, 0))
         except grpc.RpcError as error:
             if error.code() == grpc.StatusCode.PERMISSION_DENIED:
                 self._may_read_writes = False  # A monitor, which cannot write either.
@@ -165,6 +169,8 @@ class Member:
                 raise
             return None
         self._may_read_writes = True
+        self.check_term(client, reply, until)
+        found = reply.kvs
         return LastWrite(found[0].version, found[0].mod_revision) if found else LastWrite()
 
     def follow_writes(self, revision: int, timeout_s: float) -> None:
@@ -191,8 +197,13 @@ class Member:
 
     def write(self, client: Any, request: Any, timeout_s: float) -> Any:
         """Like `linear`, for a transaction from `encode_transaction`; it becomes the last write."""
-        known = self.guard.known
-        reply = self.linear(client.kvstub.Txn, request, timeout_s)
+        known, until = self.guard.known, time.monotonic() + timeout_s
+        reply = client.kvstub.Txn(request, timeout_s)
+        self.heard = time.monotonic()
+        # The caller would take an error of this check for the transaction's, and might repeat it.
+        with suppress(grpc.RpcError):
+            self.check_term(client, reply, until)
+        self.guard.note(reply.header.revision, known)
         if reply.succeeded and request.success[-1].request_put.prev_kv:
             number = reply.responses[-1].response_put.prev_kv.version + 1
             revision = reply.header.revision
@@ -210,6 +221,19 @@ class Member:
             self.forget(client)  # Or this answer would let the next call pass without a look.
             raise
         self.guard.look(fencing.base, reply.header.revision, known)
+        self._checked_term = _term_of(reply)
+
+    def check_term(self, client: Any, reply: Any, until: float) -> None:
+        """Check the timeline again if a reply comes from another raft term.
+
+        gRPC may have reconnected by itself, to a member that was recovered meanwhile. Both sides
+        then count their revisions and writes on from the same point, so those prove nothing. But
+        a recovery restarts the member, and a restart leads to an election.
+
+        Raises grpc.RpcError, WentBackError.
+        """
+        if _term_of(reply) != self._checked_term:
+            self.look(client, max(until - time.monotonic(), 0))
 
     def reach(self, client: Any, timeout_s: float) -> Any:
         """Read the `fencing` record linearizably. Raises grpc.RpcError."""
@@ -223,9 +247,10 @@ class Member:
 
     def linear(self, send: Callable[[Any, float], Any], request: Any, timeout_s: float) -> Any:
         """Send a linearizable request. Raises grpc.RpcError, WentBackError."""
-        known = self.guard.known
+        known, until = self.guard.known, time.monotonic() + timeout_s
         reply = send(request, timeout_s)
         self.heard = time.monotonic()
+        self.check_term(self._connected, reply, until)
         self.guard.note(reply.header.revision, known)
         return reply
 
@@ -247,3 +272,8 @@ class Member:
             if self._client is not None:
                 self._client.close()
                 self._client = None
+
+
+def _term_of(reply: Any) -> tuple[int, int]:
+    """Return a reply's raft term, with its cluster's id: a new cluster counts from the start."""
+    return reply.header.cluster_id, reply.header.raft_term

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import gate_cases, slow
 from fakes.etcd_process import EtcdProcess
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import UsageError
@@ -15,7 +15,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.etcd_member import grpc
+from sheepfs.metadata.etcd_member import etcdrpc, grpc
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.restored import refuse_lost_write
 
@@ -87,9 +87,10 @@ async def test_writers_readers_and_watchers_refuse_a_bumped_etcd_until_it_is_acc
                     await trio.lowlevel.checkpoint()
 
 
-def answers(member):
+def is_connected(member):
+    """Let gRPC reconnect, with a request that none of the member's checks sees."""
     with suppress(grpc.RpcError):
-        return member.last_write(member.client(), 1) is not None
+        return bool(member.client().kvstub.Range(etcdrpc.RangeRequest(key=b"any"), 1).header)
     return False
 
 
@@ -105,10 +106,44 @@ async def test_later_writes_do_not_hide_the_loss_from_a_new_connection(process, 
         if first == "broken watch":
             store._members[0].forget()
         else:  # gRPC reconnects by itself.
-            await wait_until(lambda: answers(store._members[0]))
+            await wait_until(lambda: is_connected(store._members[0]))
         with pytest.raises(WentBackError, match="has lost the write"):
             await (store.get(KEY) if first == "read" else put(store, KEYS.vdi("b")))
         assert await later.get(KEYS.vdi("b")) is None
+
+
+async def read(store):
+    await store.get(KEY)
+
+
+async def renew(store):
+    await store.keep_alive(1)
+
+
+@slow
+@gate_cases("put-1")
+@pytest.mark.parametrize("writes_there", [0, 1, 5])
+@pytest.mark.parametrize("first", [read, put, renew])
+async def test_a_connection_that_returns_by_itself_reaches_no_other_timeline(
+    process, monkeypatch, first, writes_there
+):
+    """The other side may be behind, level or ahead. Its count of writes then proves nothing."""
+    monkeypatch.setattr("sheepfs.metadata.etcd_member._PROOF_LASTS_S", 0)
+    process.save()
+    async with client(process) as store, client(process) as other_side:
+        store.stay_on("")
+        await put(store, times=2)
+        memory = store.memory()
+        process.restore()
+        process.save()  # A recovery starts the member once in private.
+        await put(other_side, KEYS.fencing, FencingRecord(1 << 40, timeline="one").encode())
+        for _ in range(writes_there):
+            await put(other_side, KEYS.vdi("b"))
+        await wait_until(lambda: is_connected(store._members[0]))
+        with pytest.raises(WentBackError, match="is on timeline one"):
+            await first(store)
+        assert store.memory().last_write == memory.last_write
+        assert await other_side.get(KEY) is None
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
