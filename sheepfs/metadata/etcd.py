@@ -523,6 +523,7 @@ class Etcd:
         Raises grpc.RpcError, ValueError, WentBackError, SeparateError, _QueuedError.
         """
         until = time.monotonic() + timeout_s
+        member.guard.repeat_recent_refusal()
         if member.guard.went_back:
             if not member.guard.may_look():
                 member.guard.check()

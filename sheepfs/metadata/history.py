@@ -86,6 +86,9 @@ class RevisionGuard:
         """The base at which it went back; a higher one vouches for it."""
         self._reminded = 0.0
         self._looked = 0.0
+        self._elsewhere = ""
+        """Why its timeline was last refused."""
+        self._elsewhere_until = 0.0
 
     @property
     def known(self) -> Known:
@@ -113,7 +116,7 @@ class RevisionGuard:
             revision: at which the member has this `fencing`.
 
         Raises:
-            WentBackError: it has not. This is not remembered, since the member may rejoin.
+            WentBackError: it has not. This holds only for a moment, since the member may rejoin.
         """
         with self._lock:
             own, known = self._history.timeline, self._history.known
@@ -126,10 +129,21 @@ class RevisionGuard:
             if fencing.timeline and fencing.parent == own and has_all and is_credible:
                 self._history.timeline = fencing.timeline
                 return
-        raise WentBackError(
+        self._elsewhere = (
             f"{self._what} is on {describe(fencing.timeline)}, which lacks changes that this"
             f" program has seen on {describe(own)}. See: sheepctl metadata status"
         )
+        self._elsewhere_until = time.monotonic() + LOOK_EVERY_S
+        raise WentBackError(self._elsewhere)
+
+    def repeat_recent_refusal(self) -> None:
+        """Raise WentBackError if `check_timeline` has just refused the member.
+
+        Each new check needs a new connection. One for each try of each call would keep a node
+        so busy that it answers its clients late.
+        """
+        if time.monotonic() < self._elsewhere_until:
+            raise WentBackError(self._elsewhere)
 
     def look(self, base: int, revision: int, known: Known) -> None:
         """Check a revision as `note` does, knowing the base of `fencing` at that revision.

@@ -1,12 +1,13 @@
 """Whether a running program follows a recovery, after it has seen etcd go back."""
 
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
 from sheepfs.core.records import FencingRecord
 from sheepfs.core.seen import LastWrite
-from sheepfs.metadata.history import History, Known, RevisionGuard, WentBackError
+from sheepfs.metadata.history import LOOK_EVERY_S, History, Known, RevisionGuard, WentBackError
 
 
 @pytest.mark.parametrize(
@@ -25,3 +26,18 @@ def test_a_program_follows_only_a_recovery_that_has_lost_nothing(position, revis
         guard.check_timeline(fencing, revision)
         guard.look(fencing.base, revision, guard.known)
     assert guard.went_back != follows
+
+
+def test_a_member_of_another_timeline_is_left_alone_for_a_moment(monkeypatch):
+    now = [100.0]
+    monkeypatch.setattr("sheepfs.metadata.history.time", SimpleNamespace(monotonic=lambda: now[0]))
+    history = History()
+    history.timeline = "own"
+    guard = RevisionGuard("etcd", history)
+    guard.repeat_recent_refusal()
+    with pytest.raises(WentBackError):
+        guard.check_timeline(FencingRecord(timeline="other"), 1)
+    with pytest.raises(WentBackError, match="is on timeline other"):
+        guard.repeat_recent_refusal()
+    now[0] += LOOK_EVERY_S
+    guard.repeat_recent_refusal()
