@@ -32,12 +32,14 @@ class Witnesses(NamedTuple):
     Attributes:
         ahead: they have seen changes that it lacks, on its own timeline or on another.
         revision: of etcd's last write.
+        elsewhere: (node, timeline), for those of `ahead` that run on another timeline.
     """
 
     agreeing: tuple[int, ...] = ()
     ahead: tuple[int, ...] = ()
     silent: tuple[int, ...] = ()
     revision: int = 0
+    elsewhere: tuple[tuple[int, str], ...] = ()
 
     @property
     def all_agree(self) -> bool:
@@ -80,12 +82,19 @@ async def ask(
     ahead = [node for node in sorted(heard) if await _is_ahead(store, keys, current, heard[node])]
     agreeing = sorted(heard.keys() - set(ahead))
     silent = sorted(current.nodes.keys() - heard.keys())
+    elsewhere = [
+        (node, timeline)
+        for node in ahead
+        if heard[node].is_running
+        and (timeline := heard[node].timeline) is not None
+        and timeline != current.timeline
+    ]
     last_write = await store.last_write()
     if last_write and last_write.revision:
         revision = last_write.revision
     else:
         _, revision = await store.list(keys.config)
-    return Witnesses(tuple(agreeing), tuple(ahead), tuple(silent), revision)
+    return Witnesses(tuple(agreeing), tuple(ahead), tuple(silent), revision, tuple(elsewhere))
 
 
 async def _is_ahead(store: Store, keys: Keys, current: ClusterMap, node: Testimony) -> bool:

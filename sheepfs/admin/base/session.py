@@ -46,8 +46,8 @@ ASK_ALL_AFTER_S = 0.5
 """Where one answer is enough, a few nodes get this long before all are dialled."""
 Setting = TypeVar("Setting", bound=Record)
 Answer = TypeVar("Answer")
-Connect = Callable[[str, str], AbstractAsyncContextManager[Link]]
-"""Connects to a daemon, given its address and the cluster id."""
+Connect = Callable[..., AbstractAsyncContextManager[Link]]
+"""Connects to a daemon, given its address, the cluster id and options of `connect_node`."""
 Answers = dict[int, dict[str, Any] | str]
 """Node -> its answer, or why it gave none."""
 

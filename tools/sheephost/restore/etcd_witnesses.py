@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,6 +10,8 @@ from sheepfs.admin.base.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.seen import EtcdMemory, HighestSeen
 from sheepfs.core.timeline import Past, id_of
+from sheepfs.net.backoff import LONGEST_S, Backoff
+from sheepfs.net.link import Link
 from sheepfs.recovery import witnesses
 from sheepfs.recovery.witnesses import Testimony
 from sheepfs.recovery.witnesses import Witnesses as Witnesses
@@ -27,7 +29,13 @@ async def ask_witnesses(machine: Machine, session: Session) -> Witnesses:
         drive.node: Testimony(HighestSeen(drive.past.epoch), drive.memory, id_of(drive.past.chain))
         for drive in own_nodes(machine, session.config.cluster)
     }
-    return await witnesses.ask(session.store, session.keys, session.connect, at_rest)
+
+    def connect(address: str, cluster: str) -> AbstractAsyncContextManager[Link]:
+        # A node that refuses this etcd is busy retrying, and on a loaded host it greets late.
+        # If it passed for stopped, the advice would be to shut its VMs down.
+        return session.connect(address, cluster, backoff=Backoff(LONGEST_S))
+
+    return await witnesses.ask(session.store, session.keys, connect, at_rest)
 
 
 class OwnNode(NamedTuple):

@@ -84,7 +84,7 @@ async def _with_etcd(
     etcd = await sources.of_etcd(store, keys, "etcd")
     current = etcd.map
     reports = await session.reports(current)
-    running = _running_elsewhere(etcd, reports, witnesses.ahead)
+    running = _running_elsewhere(etcd, reports, dict(witnesses.elsewhere))
     waiting = await admission.diverged(store, keys)
     diverged = {one.host: one.timeline for one in waiting}
     elsewhere = drives_elsewhere(machine, current)
@@ -148,7 +148,7 @@ async def _has_removed_a_host(session: Session, current: ClusterMap) -> bool:
 
 
 def _running_elsewhere(
-    etcd: Copy, reports: Mapping[int, NodeReport], ahead: tuple[int, ...]
+    etcd: Copy, reports: Mapping[int, NodeReport], elsewhere: Mapping[int, str]
 ) -> dict[str, str]:
     """Return host -> timeline, for the nodes that serve another side."""
     timelines = {}
@@ -156,6 +156,6 @@ def _running_elsewhere(
         (host,) = hosts_of(etcd.export, [node])
         if REVOKED in (report.problem or ""):
             timelines[host] = UNKNOWN
-        elif node in ahead and report.timeline not in (None, etcd.map.timeline):
-            timelines[host] = report.timeline or ""
+        elif node in elsewhere:
+            timelines[host] = elsewhere[node]
     return timelines
