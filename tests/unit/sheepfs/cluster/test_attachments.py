@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import cast
 
@@ -15,7 +15,7 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.cluster.attachments import LEASE_TTL_S, PATIENCE_S, Attachments
 from sheepfs.cluster.connecting import fetch_map
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import UnreachableError
+from sheepfs.core.errors import HeldElsewhereError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import Purpose
 from sheepfs.metadata.catalog import Catalog
@@ -124,6 +124,24 @@ async def test_an_etcd_that_went_back_refuses_an_attach_at_once(
             with trio.fail_after(1), pytest.raises(WentBackError):
                 await held.attach(vdi)
         assert fake_etcd.server.revision == older.revision
+
+
+@pytest.mark.parametrize("takes_s", [8, 1000])
+async def test_a_program_outwaits_a_resync_that_is_slow_to_give_way(
+    fake_etcd, autojump_clock, nursery, takes_s
+):
+    vdi = (await Catalog(fake_etcd, KEYS).vdis.create("vm", 1 << 20)).id
+    async with holding(fake_etcd, [], owner="busy:2:/mnt") as busy, holding(fake_etcd, []) as held:
+        resync = await busy.attach(vdi, Purpose.RESYNC)
+
+        async def let_go():
+            await trio.sleep(takes_s)
+            await busy.detach(resync, resync.record, clean=False, dropped=False)
+
+        nursery.start_soon(let_go)
+        with trio.fail_after(60):
+            with pytest.raises(HeldElsewhereError) if takes_s > 60 else nullcontext():
+                await held.attach(vdi)
 
 
 async def leave_in_order(etcd: FakeEtcd, journal: int) -> int:
