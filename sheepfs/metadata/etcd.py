@@ -21,7 +21,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -475,9 +475,7 @@ class Etcd:
                 raise trio.ClosedResourceError("this Etcd was closed")
             connected = self._connect(member, call.left_s)
             if call.send_once:
-                # An etcd that hangs still gets the transaction, which then waits for its outcome.
-                with suppress(grpc.RpcError):
-                    member.check_last_write(connected, time.monotonic() + call.left_s / 4)
+                _check_before_write(member, connected, call.left_s / 4)
             if call.may_send():
                 client = connected
                 answer = _despite_new_users(lambda: send(member, client, call.left_s))
@@ -613,6 +611,17 @@ def _refuse_differing(member: Member, found: Mapping[Member, Identity]) -> Seque
         names = (other.name for other in odd)
         raise SeparateError(describe_difference(names, others_agree=len(odd) < len(found)))
     return odd
+
+
+def _check_before_write(member: Member, client: Any, timeout_s: float) -> None:
+    """Check that a member has the last write seen. Raises grpc.RpcError, WentBackError."""
+    try:
+        member.check_last_write(client, time.monotonic() + timeout_s)
+    except grpc.RpcError:
+        # An etcd that hangs still gets the transaction, which then waits for its outcome.
+        # But one that has answered from a new term must first show its timeline.
+        if not member.checked_term:
+            raise
 
 
 def _despite_new_users(send: Callable[[], _T]) -> _T:

@@ -3,7 +3,8 @@
 Always holds:
 - The first request on a new connection is a read. Before the connection is used, the member
   has shown the revision and the last write that were known: that detects an etcd rollback.
-- No answer counts before the member's timeline was checked in the raft term of that answer (I19).
+- The reply to a read or a lease renewal counts only once the member's timeline has been checked in
+  the raft term of that reply (I19). A read precedes each transaction, unless one has just done so.
 """
 
 from __future__ import annotations
@@ -79,8 +80,8 @@ class Member:
         self._connected: Any = None
         """The client, once it has reached etcd."""
         self._doubted = self._proven = 0.0
-        self._checked_term = (0, 0)
-        """The cluster id and raft term in which it last had this program's timeline."""
+        self.checked_term: tuple[int, ...] = ()
+        """The `_term_of` its last reply with this program's timeline; empty if a check is due."""
         self._lock = threading.Lock()
 
     def client(self) -> Any:
@@ -200,9 +201,12 @@ class Member:
         known, until = self.guard.known, time.monotonic() + timeout_s
         reply = client.kvstub.Txn(request, timeout_s)
         self.heard = time.monotonic()
-        # The caller would take an error of this check for the transaction's, and might repeat it.
-        with suppress(grpc.RpcError):
+        try:
             self.check_term(client, reply, until)
+        except grpc.RpcError:
+            # The caller would take this error for the transaction's, and might repeat it.
+            # The reply's numbers are not noted, since they may be another timeline's.
+            return reply
         self.guard.note(reply.header.revision, known)
         if reply.succeeded and request.success[-1].request_put.prev_kv:
             number = reply.responses[-1].response_put.prev_kv.version + 1
@@ -221,18 +225,19 @@ class Member:
             self.forget(client)  # Or this answer would let the next call pass without a look.
             raise
         self.guard.look(fencing.base, reply.header.revision, known)
-        self._checked_term = _term_of(reply)
+        self.checked_term = _term_of(reply)
 
     def check_term(self, client: Any, reply: Any, until: float) -> None:
         """Check the timeline again if a reply comes from another raft term.
 
         gRPC may have reconnected by itself, to a member that was recovered meanwhile. Both sides
         then count their revisions and writes on from the same point, so those prove nothing. But
-        a recovery restarts the member, and a restart leads to an election.
+        a recovered member starts alone and elects itself, which begins a new term.
 
         Raises grpc.RpcError, WentBackError.
         """
-        if _term_of(reply) != self._checked_term:
+        if _term_of(reply) != self.checked_term:
+            self.checked_term = ()
             self.look(client, max(until - time.monotonic(), 0))
 
     def reach(self, client: Any, timeout_s: float) -> Any:
@@ -274,6 +279,6 @@ class Member:
                 self._client = None
 
 
-def _term_of(reply: Any) -> tuple[int, int]:
-    """Return a reply's raft term, with its cluster's id: a new cluster counts from the start."""
-    return reply.header.cluster_id, reply.header.raft_term
+def _term_of(reply: Any) -> tuple[int, ...]:
+    """Return a reply's raft term, and the ids that change if etcd is restored or rejoins."""
+    return reply.header.cluster_id, reply.header.member_id, reply.header.raft_term

@@ -116,7 +116,7 @@ class RevisionGuard:
             revision: at which the member has this `fencing`.
 
         Raises:
-            WentBackError: it has not. This holds only for a moment, since the member may rejoin.
+            WentBackError: it has not. The refusal lasts only `LOOK_EVERY_S`, since it may rejoin.
         """
         with self._lock:
             own, known = self._history.timeline, self._history.known

@@ -116,6 +116,19 @@ async def read(store):
     await store.get(KEY)
 
 
+async def put_with_a_late_check(store):
+    """The first read of the timeline gets no answer in time."""
+    member = store._members[0]
+    reach = member.reach
+
+    def time_out_once(client, timeout_s):
+        member.reach = reach
+        return reach(client, 0)
+
+    member.reach = time_out_once
+    await put(store)
+
+
 async def renew(store):
     await store.keep_alive(1)
 
@@ -123,7 +136,7 @@ async def renew(store):
 @slow
 @gate_cases("put-1")
 @pytest.mark.parametrize("writes_there", [0, 1, 5])
-@pytest.mark.parametrize("first", [read, put, renew])
+@pytest.mark.parametrize("first", [read, put, put_with_a_late_check, renew])
 async def test_a_connection_that_returns_by_itself_reaches_no_other_timeline(
     process, monkeypatch, first, writes_there
 ):
