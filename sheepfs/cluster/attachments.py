@@ -57,8 +57,8 @@ PATIENCE_S = 2.0
 """How long a mount waits for a VDI that is held briefly: a VM must not fail to start because of a
 snapshot."""
 RESYNC_PATIENCE_S = 3.0 * LEASE_TTL_S
-"""How much longer a program waits for a VDI that another mount only resyncs. That mount always
-yields, but it may be slow. If it is dead, its lock expires."""
+"""How long a program waits beyond `PATIENCE_S` for a VDI that another mount only resyncs. That
+mount always yields, but it may be slow. If it is dead, its lock expires."""
 POLL_S = 0.02
 
 
@@ -210,9 +210,11 @@ class Attachments:
             # or two would keep taking the VDI from each other.
             return purpose is Purpose.USE and await make_way(self._catalog, vdi)
         if held_for == Purpose.RESYNC and purpose is Purpose.USE:
+            if trio.current_time() > give_up + RESYNC_PATIENCE_S:
+                return False
             if not await make_way(self._catalog, vdi):
                 await trio.sleep(RETRY_S)
-            return trio.current_time() <= give_up + RESYNC_PATIENCE_S
+            return True
         return held_for == Purpose.RESYNC and is_patient and await make_way(self._catalog, vdi)
 
     async def take_from_holder(self, vdi: int, seen: int | None = None) -> str | None:

@@ -126,7 +126,7 @@ async def test_an_etcd_that_went_back_refuses_an_attach_at_once(
         assert fake_etcd.server.revision == older.revision
 
 
-@pytest.mark.parametrize("takes_s", [8, 1000])
+@pytest.mark.parametrize("takes_s", [8, 33, 1000])
 async def test_a_program_outwaits_a_resync_that_is_slow_to_give_way(
     fake_etcd, autojump_clock, nursery, takes_s
 ):
