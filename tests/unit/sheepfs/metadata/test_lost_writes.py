@@ -116,6 +116,14 @@ async def read(store):
     await store.get(KEY)
 
 
+class TimedOutError(grpc.RpcError):
+    def code(self):
+        return grpc.StatusCode.DEADLINE_EXCEEDED
+
+    def details(self):
+        return "Deadline Exceeded"
+
+
 async def put_with_a_late_check(store):
     """The first read of the timeline gets no answer in time."""
     member = store._members[0]
@@ -123,7 +131,7 @@ async def put_with_a_late_check(store):
 
     def time_out_once(client, timeout_s):
         member.reach = reach
-        return reach(client, 0)
+        raise TimedOutError
 
     member.reach = time_out_once
     await put(store)
@@ -142,9 +150,10 @@ async def test_a_connection_that_returns_by_itself_reaches_no_other_timeline(
 ):
     """The other side may be behind, level or ahead. Its count of writes then proves nothing."""
     monkeypatch.setattr("sheepfs.metadata.etcd_member._PROOF_LASTS_S", 0)
-    process.save()
     async with client(process) as store, client(process) as other_side:
         store.stay_on("")
+        await put(store, KEYS.config)  # Both sides now have the lease that transactions need.
+        process.save()
         await put(store, times=2)
         memory = store.memory()
         process.restore()
