@@ -36,7 +36,8 @@ async def read_cluster(
     """Return the export, and all keys as they are."""
     found, revision = await store.list(keys.root)
     name = keys.cluster_name
-    values = {kv.key: kv.value for kv in found if not kv.lease}
+    # A daemon of 0.6 or earlier may have put the leader key without a lease.
+    values = {kv.key: kv.value for kv in found if not kv.lease and kv.key != keys.leader}
     if keys.importing in values:
         raise UsageError(_half_done(name))
     if keys.config not in values:

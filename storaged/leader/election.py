@@ -297,6 +297,8 @@ class Election:
     async def _claim(self, revision: int, *conditions: Unchanged) -> bool:
         """Take the leader key if it is still as seen (revision 0: not there)."""
         me = self._announcer
+        if not me.lease:
+            return False  # It has ended during this round. Without it, the key would never expire.
         record = LeaderRecord(me.node, me.incarnation, me.address)
         put = Put(self._keys.leader, record.encode(), me.lease)
         won = None
