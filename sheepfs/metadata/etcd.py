@@ -614,7 +614,10 @@ def _refuse_differing(member: Member, found: Mapping[Member, Identity]) -> Seque
 
 
 def _check_before_write(member: Member, client: Any, timeout_s: float) -> None:
-    """Check that a member has the last write seen. Raises grpc.RpcError, WentBackError."""
+    """Check that a member has this program's timeline, and the last write that it has seen.
+
+    Raises WentBackError, or grpc.RpcError if the member's new term could not be checked.
+    """
     try:
         member.check_last_write(client, time.monotonic() + timeout_s)
     except grpc.RpcError:

@@ -3,8 +3,8 @@
 Always holds:
 - The first request on a new connection is a read. Before the connection is used, the member
   has shown the revision and the last write that were known: that detects an etcd rollback.
-- The reply to a read or a lease renewal counts only once the member's timeline has been checked in
-  the raft term of that reply (I19). A read precedes each transaction, unless one has just done so.
+- The reply to a read, a transaction or a lease renewal counts only once the member's timeline has
+  been checked in the raft term of that reply (I19).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from sheepfs.core.seen import LastWrite
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.etcd_messages import replace_generated_modules
 from sheepfs.metadata.history import LAST_WRITE, History, RevisionGuard, WentBackError, fencing_of
+from sheepfs.metadata.outcomes import AnswerLostError
 from sheepfs.metadata.store import Endpoint
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class Member:
         """The client, once it has reached etcd."""
         self._doubted = self._proven = 0.0
         self.checked_term: tuple[int, ...] = ()
-        """The `_term_of` its last reply with this program's timeline; empty if a check is due."""
+        """The ids and raft term with which its timeline was confirmed; empty if a check is due."""
         self._lock = threading.Lock()
 
     def client(self) -> Any:
@@ -203,10 +204,10 @@ class Member:
         self.heard = time.monotonic()
         try:
             self.check_term(client, reply, until)
-        except grpc.RpcError:
-            # The caller would take this error for the transaction's, and might repeat it.
-            # The reply's numbers are not noted, since they may be another timeline's.
-            return reply
+        except grpc.RpcError as error:
+            # The caller must not take this error for the transaction's, which may have happened.
+            lost = f"etcd at {self.name} took a change, and then did not show its timeline"
+            raise AnswerLostError(lost) from error
         self.guard.note(reply.header.revision, known)
         if reply.succeeded and request.success[-1].request_put.prev_kv:
             number = reply.responses[-1].response_put.prev_kv.version + 1

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from e2e.soak import gate_cases, slow
+from e2e.soak import gate_cases, in_soak, slow
 from fakes.etcd_process import EtcdProcess
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import UsageError
@@ -124,9 +124,8 @@ class TimedOutError(grpc.RpcError):
         return "Deadline Exceeded"
 
 
-async def put_with_a_late_check(store):
-    """The first read of the timeline gets no answer in time."""
-    member = store._members[0]
+def miss_next_check(member):
+    """Let the next read of the member's timeline get no answer in time."""
     reach = member.reach
 
     def time_out_once(client, timeout_s):
@@ -134,6 +133,10 @@ async def put_with_a_late_check(store):
         raise TimedOutError
 
     member.reach = time_out_once
+
+
+async def put_with_a_late_check(store):
+    miss_next_check(store._members[0])
     await put(store)
 
 
@@ -166,6 +169,18 @@ async def test_a_connection_that_returns_by_itself_reaches_no_other_timeline(
             await first(store)
         assert store.memory().last_write == memory.last_write
         assert await other_side.get(KEY) is None
+
+
+@in_soak
+async def test_a_write_in_an_unchecked_term_is_remembered(process, monkeypatch):
+    monkeypatch.setattr("sheepfs.metadata.etcd_member._PROOF_LASTS_S", DEADLINE_S)
+    async with client(process) as store:
+        await put(store, times=2)
+        member = store._members[0]
+        member.checked_term = (0, 0, 0)  # As if etcd had held an election since.
+        miss_next_check(member)
+        revision = await put(store)
+        assert store.memory().last_write.revision == revision
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
