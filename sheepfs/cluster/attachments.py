@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -166,7 +167,7 @@ class Attachments:
 
         if is_new_use:
             await self._refuse_unadopted()
-        give_up = trio.current_time() + PATIENCE_S
+        give_up = math.inf
         while True:
             await self._refuse_went_back()
             keeper = await self.lease()
@@ -184,6 +185,8 @@ class Attachments:
                 # The keeper only checks periodically. Retry with a new lease.
                 keeper.lost.set()
             except HeldElsewhereError as error:
+                # Counted from the first refusal, since the lease may have waited long for etcd.
+                give_up = min(give_up, trio.current_time() + PATIENCE_S)
                 if not await self._may_be_free(vdi, purpose, error.purpose, give_up):
                     raise
 

@@ -9,8 +9,8 @@ Always holds:
 - A snapshot is never attached: a lock of it that means writing fails (EROFS).
 - When the last lock that means writing is dropped, the VDI is released before the reply, so that
   the target of a live migration can attach it as soon as the source's unlock has returned.
-  Without etcd, the release follows later.
-  If it cannot flush, the unlock fails, whichever task or process has released it.
+  If that cannot flush, the unlock fails, whichever task or process has released it.
+  If etcd does not answer, the unlock returns, and the VDI stays locked until etcd is back.
 - Querying a lock (GETLK) attaches nothing, unless the owner holds a lock that means writing.
 """
 

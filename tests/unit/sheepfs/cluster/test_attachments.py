@@ -126,9 +126,9 @@ async def test_an_etcd_that_went_back_refuses_an_attach_at_once(
         assert fake_etcd.server.revision == older.revision
 
 
-@pytest.mark.parametrize("takes_s", [8, 33, 1000])
+@pytest.mark.parametrize(("lease_s", "takes_s"), [(0, 8), (0, 33), (40, 48), (0, 1000)])
 async def test_a_program_outwaits_a_resync_that_is_slow_to_give_way(
-    fake_etcd, autojump_clock, nursery, takes_s
+    fake_etcd, autojump_clock, nursery, monkeypatch, lease_s, takes_s
 ):
     vdi = (await Catalog(fake_etcd, KEYS).vdis.create("vm", 1 << 20)).id
     async with holding(fake_etcd, [], owner="busy:2:/mnt") as busy, holding(fake_etcd, []) as held:
@@ -138,6 +138,12 @@ async def test_a_program_outwaits_a_resync_that_is_slow_to_give_way(
             await trio.sleep(takes_s)
             await busy.detach(resync, resync.record, clean=False, dropped=False)
 
+        async def late_lease(lease=held.lease):
+            await trio.sleep_until(began + lease_s)
+            return await lease()
+
+        began = trio.current_time()
+        monkeypatch.setattr(held, "lease", late_lease)
         nursery.start_soon(let_go)
         with trio.fail_after(60):
             with pytest.raises(HeldElsewhereError) if takes_s > 60 else nullcontext():
