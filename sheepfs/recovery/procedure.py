@@ -262,7 +262,13 @@ def _in_place(keys: Keys, export: Export, there: Mapping[str, KeyValue], kind: s
         Unchanged(key, there[key].mod_revision if key in there else 0)
         for key in (*changed, keys.map, keys.config)
     ]
-    conditions += [Unchanged(keys.importing, 0), Unchanged(keys.leader, 0)]
+    conditions.append(Unchanged(keys.importing, 0))
+    if (leader := there.get(keys.leader)) and not leader.lease:
+        # A daemon of 0.6 or earlier has left it so, and it would never expire.
+        conditions.append(Unchanged(keys.leader, leader.mod_revision))
+        changes.append(Delete(keys.leader))
+    else:
+        conditions.append(Unchanged(keys.leader, 0))
     changes += [Put(*item) for item in changed.items()]
     dating = [
         Transaction(

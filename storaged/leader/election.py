@@ -201,7 +201,8 @@ class Election:
             return False
         if found is None or leader is None:
             return await self._may_take_free_key() and await self._claim(0)
-        if leader.node == me.node:
+        # A daemon of 0.6 or earlier may have left the key without a lease, so it cannot expire.
+        if leader.node == me.node or not found.lease:
             return await self._claim(found.mod_revision)
         run = (leader.node, leader.incarnation)
         self._liveness.watch(
@@ -298,7 +299,8 @@ class Election:
         """Take the leader key if it is still as seen (revision 0: not there)."""
         me = self._announcer
         if not me.lease:
-            return False  # It has ended during this round. Without it, the key would never expire.
+            # The lease ended during this round, and a key without one would never expire.
+            return False
         record = LeaderRecord(me.node, me.incarnation, me.address)
         put = Put(self._keys.leader, record.encode(), me.lease)
         won = None

@@ -220,7 +220,7 @@ async def _add(session: Session, directory: Path, export: Export) -> MetadataBac
         elif _is_last_under_its_key(full, export):
             await trio.to_thread.run_sync(export_directory.pin, path)
         # If daemons work with this etcd, the cluster goes on from here and needs new exports.
-        if is_older and not is_restored and not await session.store.get(session.keys.leader):
+        if is_older and not is_restored and not await _has_leader(session):
             raise SheepError(
                 f"etcd knows less than the last export, {pinned}: restore that with `sheepctl"
                 " metadata import`, or go on without it by `sheepctl metadata accept`"
@@ -229,6 +229,12 @@ async def _add(session: Session, directory: Path, export: Export) -> MetadataBac
     if pinned and is_emptied:
         await trio.to_thread.run_sync(_keep_disks, pinned)
     return MetadataBackup(str(path), len(export.keys), export.revision, str(pinned or ""))
+
+
+async def _has_leader(session: Session) -> bool:
+    """A key without a lease, as 0.6 or earlier may have left one, proves no running daemon."""
+    found = await session.store.get(session.keys.leader)
+    return found is not None and bool(found.lease)
 
 
 async def _has_lost_write(session: Session, directory: Path) -> bool:

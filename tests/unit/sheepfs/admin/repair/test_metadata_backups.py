@@ -75,6 +75,8 @@ async def test_the_last_export_before_a_loss_stays(tmp_path, loss):
         await session.store.commit(Transaction([], [Delete(KEYS.vdi(f"vm{n}.raw")) for n in "01"]))
     else:
         session = await cluster(1)
+        # A key without a lease is no sign of a running leader, and must not block `accept`.
+        await session.store.commit(Transaction([], [Put(KEYS.leader, b"")]))
         with pytest.raises(SheepError, match="knows less than the last export"):
             await back_up(session, tmp_path)
         assert disks_in(tmp_path) == [2]
