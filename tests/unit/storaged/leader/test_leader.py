@@ -515,7 +515,8 @@ async def test_a_decision_of_a_leader_that_was_replaced_meanwhile_is_not_committ
 
         async def pause_then_commit(txn: Transaction, patience_s: float = 0) -> int | None:
             # As if the process were stopped between its decision and the transaction.
-            usurper = Put(KEYS.leader, cluster.server.keys[KEYS.leader].value, 0)
+            lease = cluster.server.grant(60)
+            usurper = Put(KEYS.leader, cluster.server.keys[KEYS.leader].value, lease)
             await cluster.server.client().commit(Transaction([], [usurper]))
             return await commit(txn)
 
