@@ -9,7 +9,7 @@ import struct
 import subprocess
 import tarfile
 import zipfile
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from random import Random
 
@@ -151,17 +151,21 @@ async def imported(how, path, site=None, **options):
 
 
 def open_files():
-    """Count all but the directories of ended nodes, which the garbage collector closes."""
+    """List all but the directories of ended nodes, which the garbage collector closes."""
     with os.scandir("/proc/self/fd") as entries:
-        return sum(not os.path.realpath(each).endswith("/n1 (deleted)") for each in entries)
+        paths = [os.path.realpath(each) for each in entries]
+    return [path for path in paths if not path.endswith("/n1 (deleted)")]
 
 
 @asynccontextmanager
 async def without_leaks():
-    descriptors = open_files()
+    before = open_files()
     async with one_node() as site:
         yield site
-    assert open_files() <= descriptors
+    # The whole process is counted, and a thread that is still ending may have files open.
+    with suppress(trio.TooSlowError):
+        await wait_until(lambda: len(open_files()) <= len(before))
+    assert len(after := open_files()) <= len(before), set(after) - set(before)
 
 
 async def refusal(how, path, site=None, **options):
