@@ -264,7 +264,8 @@ def _in_place(keys: Keys, export: Export, there: Mapping[str, KeyValue], kind: s
     ]
     conditions.append(Unchanged(keys.importing, 0))
     if (leader := there.get(keys.leader)) and not leader.lease:
-        # A daemon of 0.6 or earlier has left it so, and it would never expire.
+        # A daemon of 0.6 or earlier could put the leader key without a lease. Such a key never
+        # expires, so it would block every recovery.
         conditions.append(Unchanged(keys.leader, leader.mod_revision))
         changes.append(Delete(keys.leader))
     else:

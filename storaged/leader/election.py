@@ -201,7 +201,8 @@ class Election:
             return False
         if found is None or leader is None:
             return await self._may_take_free_key() and await self._claim(0)
-        # A daemon of 0.6 or earlier may have left the key without a lease, so it cannot expire.
+        # A daemon of 0.6 or earlier could put the key without a lease. Such a key counts as free,
+        # since it would stay for ever if that daemon died.
         if leader.node == me.node or not found.lease:
             return await self._claim(found.mod_revision)
         run = (leader.node, leader.incarnation)

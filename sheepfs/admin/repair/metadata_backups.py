@@ -232,7 +232,10 @@ async def _add(session: Session, directory: Path, export: Export) -> MetadataBac
 
 
 async def _has_leader(session: Session) -> bool:
-    """A key without a lease, as 0.6 or earlier may have left one, proves no running daemon."""
+    """Return whether a running daemon leads.
+
+    A daemon of 0.6 or earlier could put the leader key without a lease. Such a key outlives it.
+    """
     found = await session.store.get(session.keys.leader)
     return found is not None and bool(found.lease)
 
