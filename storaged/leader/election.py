@@ -185,7 +185,9 @@ class Election:
     async def _try_to_win(self, found: KeyValue | None) -> bool:
         me = self._announcer
         before = self.known_leader
-        self.known_leader = None if found is None else LeaderRecord.decode(found.value)
+        # A daemon of 0.6 or earlier could put the key without a lease. Such a key counts as free,
+        # since it would stay for ever if that daemon died.
+        self.known_leader = LeaderRecord.decode(found.value) if found and found.lease else None
         if self.known_leader != before:
             self._leader_since = trio.current_time()
             self._has_watched = before is not None and self._watches(before.node)
@@ -200,10 +202,9 @@ class Election:
         if self.should_yield(self._served()):
             return False
         if found is None or leader is None:
-            return await self._may_take_free_key() and await self._claim(0)
-        # A daemon of 0.6 or earlier could put the key without a lease. Such a key counts as free,
-        # since it would stay for ever if that daemon died.
-        if leader.node == me.node or not found.lease:
+            revision = found.mod_revision if found else 0
+            return await self._may_take_free_key() and await self._claim(revision)
+        if leader.node == me.node:
             return await self._claim(found.mod_revision)
         run = (leader.node, leader.incarnation)
         self._liveness.watch(

@@ -21,7 +21,7 @@ async def candidate(etcd):
     return SimpleNamespace(node=1, incarnation=7, address="host1:7000", lease=await etcd.grant(60))
 
 
-async def follow(etcd, me, wait_for_others=None):
+async def follow(etcd, me, wait_for_others):
     """Stand for election for a while, as a daemon that has heard no other one."""
     liveness = Mock(may_stand=lambda _: False, is_over=lambda _: False, ask=AsyncMock())
     election = Election(
@@ -52,5 +52,7 @@ async def test_a_key_that_an_earlier_release_left_without_a_lease_counts_as_free
     await etcd.commit(Transaction([], [dead]))
     assert "leader" not in (await export_metadata(etcd, KEYS, 0.0)).keys
     me = await candidate(etcd)
-    await follow(etcd, me)
+    await follow(etcd, me, trio.sleep_forever)
+    assert not (await etcd.get(KEYS.leader)).lease, "a daemon that reaches no other one leads"
+    await follow(etcd, me, trio.lowlevel.checkpoint)
     assert (await etcd.get(KEYS.leader)).lease == me.lease
