@@ -119,6 +119,7 @@ class StaticNode:
                 self.recovery = Recovery(self.replica, self._tell_joined, trio.lowlevel.checkpoint)
                 handlers = {op: self.replica.handle for op in self.replica.handlers}
                 handlers[Op.MAP] = self._answer_map
+                handlers[Op.PING] = lambda c, h, _: c.reply(h, epoch=self.replica.gate.map.epoch)
                 handlers[Op.PEER] = PeerAnswers(self.replica).handle
                 handlers[Op.USAGE] = self._answer_usage
                 handlers[Op.STATUS] = lambda c, h, _: c.reply_json(
@@ -126,7 +127,7 @@ class StaticNode:
                 )
                 self.server = Server(
                     self.cluster.uuid,
-                    {**handlers, 2: lambda c, h, p: c.reply(h), 15: lambda c, h, p: c.reply(h)},
+                    {**handlers, 15: lambda c, h, p: c.reply(h)},
                     lambda: {"node": self.node, "incarnation": self.incarnation},
                     has_room=self.store.fast.has_room,
                     directory=self.directory.disk.root,
