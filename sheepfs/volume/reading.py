@@ -14,6 +14,7 @@ import errno
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Container
+from contextlib import AbstractContextManager
 from functools import partial
 from time import monotonic_ns
 from typing import Any
@@ -96,6 +97,10 @@ class MapReader:
         A holder watches more than its reads (`Replicator.stalled`).
         """
         return self._watch.look()
+
+    def waiting(self, why: str) -> AbstractContextManager[None]:
+        """Count the block as a pending read that has not reached the objects yet (I12)."""
+        return self._watch.waiting(f"a read waits: {why}")
 
     def read(self, offset: int, length: int, done: ReadDone) -> None:
         """Read a range that does not pass the end; buffers are valid during `done` only."""

@@ -343,11 +343,12 @@ class StoredReads:
             return True
         began = self._now()
         is_in_order = await self._ask_etcd(patience_s)
-        if is_in_order is not None and self._is_restored():
-            is_in_order = await self._find_later_maps()
-        compares = not is_in_order and not volume.record.clean
-        if compares and is_in_order is not None:
-            compares = not await self._see_to_replicas()
+        with self.reader.waiting("the disk must be checked first, which needs its nodes and etcd"):
+            if is_in_order is not None and self._is_restored():
+                is_in_order = await self._find_later_maps()
+            compares = not is_in_order and not volume.record.clean
+            if compares and is_in_order is not None:
+                compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
         # A token would vouch for holes where nobody has looked for later map objects.
