@@ -223,6 +223,12 @@ class Inspector:
         ours = (await fstat(self._file)).st_mtime_ns
         await self._expect("the holder's time", self._look, lambda s: s.st_mtime_ns >= ours, TIME_S)
 
+    async def _wait_reported(self) -> None:
+        """In a fault, the previous operation may have ended only just now, and has a report due."""
+        if self._has_met_fault():
+            await trio.sleep(TIME_S)
+            await self._wait_settled()
+
     # -- operations -------------------------------------------------------------------------
 
     async def write(self) -> None:
@@ -315,6 +321,7 @@ class Inspector:
 
     async def touch(self) -> None:
         """On any host. The time stays until the next write."""
+        await self._wait_reported()
         vdi, mount = self._file.vdi, self._random.choice((*self._writers, self._observer))
         await mount.call(lambda cluster: cluster.set_attributes(vdi, modified=LONG_AGO))
         await trio.sleep(TIME_S)
@@ -324,10 +331,7 @@ class Inspector:
         await self.write()
 
     async def rest(self) -> None:
-        if self._has_met_fault():
-            # The previous operation may have ended only just now, and is still to be reported.
-            await trio.sleep(TIME_S)
-            await self._wait_settled()
+        await self._wait_reported()
         before = (await self._look()).st_mtime_ns
         await self._file.fsync()
         await trio.sleep(IDLE_S)
