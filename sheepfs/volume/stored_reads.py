@@ -343,7 +343,8 @@ class StoredReads:
             return True
         began = self._now()
         is_in_order = await self._ask_etcd(patience_s)
-        with self.reader.waiting("the disk must be checked first, which needs its nodes and etcd"):
+        why = "the disk must be checked after a crash or a restore, which needs its nodes and etcd"
+        with self.reader.waiting(why):
             if is_in_order is not None and self._is_restored():
                 is_in_order = await self._find_later_maps()
             compares = not is_in_order and not volume.record.clean
