@@ -2,7 +2,8 @@
 
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
-  had what (I8). Only a member that is peering adopts the copy of another node.
+  had what (I8). Only a member that is peering adopts the copy of another node, and a damaged last
+  copy that of a member which has carried out a write that waits here.
 - After an outage, a returning node keeps in quarantine what an older version replaces (I4).
   A node that an operator had given up keeps all that is replaced (given_up.py).
 - A copy is patched block by block until it equals the source's at one version of it.
@@ -14,7 +15,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 
@@ -34,6 +35,7 @@ from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from storaged.replica import comparison
+from storaged.replica.gate import Refusal, check_write_token
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
@@ -61,7 +63,9 @@ class Resyncer:
     `asking`: held objects that are being requested from other nodes.
     """
 
-    def __init__(self, local: Local, requests: Requests, rebaser: SegmentSharing) -> None:
+    def __init__(
+        self, local: Local, requests: Requests, rebaser: SegmentSharing, tokens: Mapping[int, int]
+    ) -> None:
         self.asking: set[int] = set()
         self.last_copy = LastCopy(local)
         self._local = local
@@ -69,6 +73,7 @@ class Resyncer:
         self._peers = local.peers
         self._requests = requests
         self._rebaser = rebaser
+        self._tokens = tokens
 
     async def resync(self, oid: int, source: int | None = None, *, exact: bool = True) -> None:
         """Make the copy of a held object equal to a sync member's (`source`'s, if given).
@@ -192,9 +197,47 @@ class Resyncer:
                 await self._local.patch(own.oid, better)
                 self._local.counters.repaired_blocks += len(better.differs)
         except CorruptError as error:
-            return None if await self.repair_from_any_node(own.oid) else error
+            is_whole = await self.repair_from_any_node(own.oid) or await self._catch_up(own.oid)
+            return None if is_whole else error
         except SheepError as error:
             return error
+        return None
+
+    async def _catch_up(self, oid: int) -> bool:
+        """Adopt the copy of a member that has carried out the next write; return whether one has.
+
+        A joining member carries out the writes that wait here for the repair. If they touch a bad
+        block, that member no longer has the block with the checksum that was asked for. But it has
+        the bytes that this copy must have after those writes.
+        """
+        others = [node for node in self._gate.group_of(oid).members if node != self._gate.node]
+        for node in others:
+            write = self._next_write(oid)
+            if write is None:
+                return False
+            try:
+                await self.adopt(oid, node, write.version, 0, unpack=False, check=lambda: None)
+            except SheepError as error:
+                log.debug("%s: no newer copy from node %d: %s", describe_oid(oid), node, error)
+            else:
+                log.warning("%s: repaired with the newer copy of node %d", describe_oid(oid), node)
+                return True
+        return False
+
+    def _next_write(self, oid: int) -> Header | None:
+        """Return the waiting write that this node would carry out next on a held object, if any.
+
+        A version at least as high as its version can only come from the present holder. Any other
+        copy that is newer may have writes that the group has gone on without.
+        """
+        version = self._local.version(oid)
+        for request in self._requests.waiting.get(oid, ()):
+            header = request.header
+            if header.op in (Op.WRITE, Op.PUNCH) and header.prev == version:
+                with suppress(Refusal):
+                    check_write_token(header, self._tokens)
+                    self._gate.check(header)
+                    return header
         return None
 
     async def repair_from_any_node(self, oid: int) -> bool:
