@@ -230,16 +230,16 @@ class Comparing:
         self._requests.answer(client, header, self._hand_over, bytes(payload))
 
     async def _hand_over(self, client: Client, header: Header, hashes: bytes) -> None:
+        """Answer even if the object is held: it may be held to wait for the node that asks."""
         oid = header.oid
         if self._entry(oid).version < header.version:
             raise Refusal(Status.NOT_FOUND, f"{describe_oid(oid)} is older here")
-        async with self._requests.holding(oid):
-            if hashes:
-                await self._export(client, header, hashes)
-            else:
-                table = await self._store.table(oid)
-                layout = Layout.of(table, with_origins=bool(header.flags & FLAG_ORIGINS))
-                client.reply(header, layout.encode(with_packs=False))
+        if hashes:
+            await self._export(client, header, hashes)
+        else:
+            table = await self._store.table(oid)
+            layout = Layout.of(table, with_origins=bool(header.flags & FLAG_ORIGINS))
+            client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
         """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not.

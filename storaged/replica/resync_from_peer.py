@@ -2,8 +2,8 @@
 
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
-  had what (I8). Only a member that is peering adopts the copy of another node, and a damaged last
-  copy that of a member which has carried out a write that waits here.
+  had what (I8). There are two exceptions: a member that is peering adopts another node's copy, and
+  so may a damaged last copy (`_catch_up`).
 - After an outage, a returning node keeps in quarantine what an older version replaces (I4).
   A node that an operator had given up keeps all that is replaced (given_up.py).
 - A copy is patched block by block until it equals the source's at one version of it.
@@ -178,6 +178,8 @@ class Resyncer:
         header, body = await self._peers.ask(
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
         )
+        if header.version < version:
+            raise ObjectNotFoundError(f"{describe_oid(oid)} was rolled back at node {node}")
         await trio.to_thread.run_sync(builder.add, body)
         patch = builder.patch(header.version, header.span)
         await local.patch(oid, patch, check=check)
@@ -191,12 +193,16 @@ class Resyncer:
 
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
+        # First of all, because `verify` may wait long for a node that is away.
+        if await self._catch_up(own.oid):
+            return None
         try:
             better = await self.last_copy.verify(own.oid)
             if better is not None:
                 await self._local.patch(own.oid, better)
                 self._local.counters.repaired_blocks += len(better.differs)
         except CorruptError as error:
+            # The write may have reached this node, or the other one, only meanwhile.
             is_whole = await self.repair_from_any_node(own.oid) or await self._catch_up(own.oid)
             return None if is_whole else error
         except SheepError as error:
@@ -210,15 +216,20 @@ class Resyncer:
         block, that member no longer has the block with the checksum that was asked for. But it has
         the bytes that this copy must have after those writes.
         """
+
+        def check() -> None:
+            if self._next_write(oid) is None:
+                raise RecoveringError("the holder or the group changed meanwhile")
+
         others = [node for node in self._gate.group_of(oid).members if node != self._gate.node]
         for node in others:
             write = self._next_write(oid)
             if write is None:
                 return False
             try:
-                await self.adopt(oid, node, write.version, 0, unpack=False, check=lambda: None)
+                await self.adopt(oid, node, write.version, 0, unpack=False, check=check)
             except SheepError as error:
-                log.debug("%s: no newer copy from node %d: %s", describe_oid(oid), node, error)
+                log.info("%s: no newer copy from node %d: %s", describe_oid(oid), node, error)
             else:
                 log.warning("%s: repaired with the newer copy of node %d", describe_oid(oid), node)
                 return True
@@ -227,8 +238,8 @@ class Resyncer:
     def _next_write(self, oid: int) -> Header | None:
         """Return the waiting write that this node would carry out next on a held object, if any.
 
-        A version at least as high as its version can only come from the present holder. Any other
-        copy that is newer may have writes that the group has gone on without.
+        Only the present holder can have made a copy with this write's version or a later one. Other
+        copies that are newer may have writes that the group has gone on without.
         """
         version = self._local.version(oid)
         for request in self._requests.waiting.get(oid, ()):

@@ -9,7 +9,7 @@ import trio
 
 from fakes.static_cluster import static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
-from sheepfs.core.errors import CorruptError, SheepError
+from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
 from sheepfs.core.wire import Op
 from unit.storaged.replica.one_object import BLOCK, OID, V, change, read, repair
 
@@ -19,7 +19,7 @@ NEW = b"n" * SECTOR
 
 
 @asynccontextmanager
-async def last_copy_is_damaged(path):
+async def last_copy_is_damaged(path, away=()):
     """Node 1 is the only sync member, and its second block is bad. Node 2 joins, and is level.
 
     Yields the cluster, and a function that sends one request of the holder to one node.
@@ -28,7 +28,7 @@ async def last_copy_is_damaged(path):
         await change(cluster, router, OID, OLD * 4, 0, V)
         await cluster.nodes[1].probe.overwrite(OID, BLOCK, ROTTEN)
         cluster.auto_join = False
-        cluster.publish([1], [2])
+        cluster.publish([1], [2], away=away)
         joins = cluster.nodes[2].replica.local.joins
         await wait_until(lambda: joins.of(OID).is_durable)
         await wait_until(lambda: router.map.epoch == cluster.map.epoch)
@@ -61,6 +61,55 @@ async def test_the_rest_of_the_block_comes_from_the_member_that_has_the_write(tm
         for node in 1, 2:
             assert [read(cluster, node, OID, i) for i in range(4)] == [OLD, changed, OLD, OLD]
             assert cluster.nodes[node].replica.local.version(OID) == V + 1
+
+
+async def test_a_node_that_is_away_is_not_waited_for(tmp_path):
+    async with last_copy_is_damaged(tmp_path, away=[3]) as (cluster, send):
+        for node in 2, 1:
+            await send(node, Op.WRITE, NEW, **sector(V + 1))
+        assert read(cluster, 1, OID, 1) == NEW + OLD[SECTOR:]
+
+
+async def test_the_member_hands_its_copy_over_while_it_holds_the_object(tmp_path):
+    """After a change of the group, it holds the object until the last copy confirms the write."""
+    async with last_copy_is_damaged(tmp_path) as (cluster, send):
+        await send(2, Op.WRITE, NEW, **sector(V + 1))
+        async with cluster.nodes[2].replica.requests.holding(OID):
+            await send(1, Op.WRITE, NEW, **sector(V + 1))
+        assert read(cluster, 1, OID, 1) == NEW + OLD[SECTOR:]
+
+
+def before_first_adoption(cluster, prepare):
+    """Make node 2 await `prepare` when it is first asked for its copy."""
+    comparing = cluster.nodes[2].replica.comparing
+    hand_over = comparing._hand_over
+
+    async def late(*request):
+        comparing._hand_over = hand_over
+        await prepare()
+        await hand_over(*request)
+
+    comparing._hand_over = late
+
+
+async def test_the_member_is_asked_again_before_the_block_is_given_up(tmp_path):
+    async def refuse():
+        raise RecoveringError("not now")
+
+    async with last_copy_is_damaged(tmp_path) as (cluster, send):
+        before_first_adoption(cluster, refuse)
+        for node in 2, 1:
+            await send(node, Op.WRITE, NEW, **sector(V + 1))
+        assert read(cluster, 1, OID, 1) == NEW + OLD[SECTOR:]
+
+
+async def test_a_fence_stops_a_copy_that_is_on_its_way(tmp_path):
+    async with last_copy_is_damaged(tmp_path) as (cluster, send):
+        before_first_adoption(cluster, lambda: send(1, Op.FENCE, oid=0, token=2))
+        await send(2, Op.WRITE, NEW, **sector(V + 1))
+        with pytest.raises(SheepError):
+            await send(1, Op.WRITE, NEW, **sector(V + 1))
+        assert_unchanged(cluster)
 
 
 async def test_a_newer_copy_is_not_taken_while_no_write_waits(tmp_path):
