@@ -7,11 +7,14 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.static_cluster import static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
 from sheepfs.core.wire import Op
 from unit.storaged.replica.one_object import BLOCK, OID, V, change, read, repair
+
+pytestmark = slow
 
 SECTOR = 512
 OLD, ROTTEN = b"a" * BLOCK, b"r" * BLOCK
