@@ -357,6 +357,7 @@ class Peering:
             check = partial(self._check_may_go_on, outage)
             with suppress(CorruptError, ObjectNotFoundError):
                 await resyncer.adopt(oid, node, versions[node], flags, is_hollow, check)
+                self._replica.counters.restored_objects += 1
                 log.info("%s: took the newer copy of node %d", describe_oid(oid), node)
                 return
 

@@ -163,8 +163,8 @@ class Resyncer:
 
     async def adopt(
         self, oid: int, node: int, version: int, flags: int, unpack: bool, check: Callable[[], None]
-    ) -> None:
-        """Make a held object equal to any node's copy of at least this version.
+    ) -> Patch:
+        """Make a held object equal to any node's copy of at least this version; return the patch.
 
         With `unpack`, its own packs count for nothing. `check` is as for `Local.patch`.
 
@@ -183,8 +183,8 @@ class Resyncer:
         await trio.to_thread.run_sync(builder.add, body)
         patch = builder.patch(header.version, header.span)
         await local.patch(oid, patch, check=check)
-        local.counters.restored_objects += 1
         await self._rebaser.share(oid, patch, partial(self._sources_at, node, oid))
+        return patch
 
     async def _sources_at(self, node: int, oid: int) -> Layout:
         """Return what any node's copy inherits from objects. Raises as `Link.call`."""
@@ -201,12 +201,11 @@ class Resyncer:
             if better is not None:
                 await self._local.patch(own.oid, better)
                 self._local.counters.repaired_blocks += len(better.differs)
-        except CorruptError as error:
-            # The write may have reached this node, or the other one, only meanwhile.
-            is_whole = await self.repair_from_any_node(own.oid) or await self._catch_up(own.oid)
-            return None if is_whole else error
         except SheepError as error:
-            return error
+            if isinstance(error, CorruptError) and await self.repair_from_any_node(own.oid):
+                return None
+            # The write may have reached this node, or the other one, only meanwhile.
+            return None if await self._catch_up(own.oid) else error
         return None
 
     async def _catch_up(self, oid: int) -> bool:
@@ -227,11 +226,12 @@ class Resyncer:
             if write is None:
                 return False
             try:
-                await self.adopt(oid, node, write.version, 0, unpack=False, check=check)
+                patch = await self.adopt(oid, node, write.version, 0, unpack=False, check=check)
             except SheepError as error:
                 log.info("%s: no newer copy from node %d: %s", describe_oid(oid), node, error)
             else:
                 log.warning("%s: repaired with the newer copy of node %d", describe_oid(oid), node)
+                self._local.counters.repaired_blocks += len(patch.differs)
                 return True
         return False
 

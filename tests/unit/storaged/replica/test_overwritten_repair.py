@@ -64,6 +64,8 @@ async def test_the_rest_of_the_block_comes_from_the_member_that_has_the_write(tm
         for node in 1, 2:
             assert [read(cluster, node, OID, i) for i in range(4)] == [OLD, changed, OLD, OLD]
             assert cluster.nodes[node].replica.local.version(OID) == V + 1
+        counters = cluster.nodes[1].replica.counters
+        assert (counters.repaired_blocks, counters.restored_objects) == (1, 0)
 
 
 async def test_a_node_that_is_away_is_not_waited_for(tmp_path):
@@ -95,11 +97,12 @@ def before_first_adoption(cluster, prepare):
     comparing._hand_over = late
 
 
-async def test_the_member_is_asked_again_before_the_block_is_given_up(tmp_path):
+@pytest.mark.parametrize("away", [[], [3]], ids=["all are there", "one is away"])
+async def test_the_member_is_asked_again_before_the_repair_fails(tmp_path, away):
     async def refuse():
         raise RecoveringError("not now")
 
-    async with last_copy_is_damaged(tmp_path) as (cluster, send):
+    async with last_copy_is_damaged(tmp_path, away) as (cluster, send):
         before_first_adoption(cluster, refuse)
         for node in 2, 1:
             await send(node, Op.WRITE, NEW, **sector(V + 1))
