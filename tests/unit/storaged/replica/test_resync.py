@@ -19,7 +19,7 @@ class Stuck(Resyncer):
     def __init__(self) -> None:
         local: Any = SimpleNamespace(gate=None, peers=None, map_changed=trio.Event())
         requests: Any = None
-        super().__init__(local, requests, rebaser=None)
+        super().__init__(local, requests, rebaser=None, tokens={})
         self.tries = 0
 
     async def try_once(
