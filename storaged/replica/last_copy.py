@@ -1,5 +1,8 @@
 """Repairing a copy that no `sync` member can replace, with the help of all other copies.
 
+If a joining member has applied a write that waits for the repair, the last copy is not repaired
+block by block. It adopts that member's copy instead (storaged.replica.resync_from_peer).
+
 Always holds:
 - A bad block of the last copy is given up only after asking every node that may have a good one:
   all members of the group, and those that are expected back. All other running nodes are then

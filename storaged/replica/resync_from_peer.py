@@ -193,7 +193,7 @@ class Resyncer:
 
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
-        # First of all, because `verify` may wait long for a node that is away.
+        # Tried before `verify`, which may wait long for a node that is away.
         if await self._catch_up(own.oid):
             return None
         try:
@@ -204,7 +204,7 @@ class Resyncer:
         except SheepError as error:
             if isinstance(error, CorruptError) and await self.repair_from_any_node(own.oid):
                 return None
-            # The write may have reached this node, or the other one, only meanwhile.
+            # Try again: a write may have reached this node or a joining member during `verify`.
             return None if await self._catch_up(own.oid) else error
         return None
 
